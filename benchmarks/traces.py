@@ -10,12 +10,12 @@ import os
 import sys
 from pathlib import Path
 
-FOLDER = Path(os.environ.get("FOFOCA_TRACES", "traces"))
-KTH = FOLDER / "KTH-SP2-1996-2-raw.swf.gz"
-OPENB = FOLDER / "openb"
+TRACES_DIRECTORY = Path(os.environ.get("FOFOCA_TRACES", "traces"))
+KTH = TRACES_DIRECTORY / "KTH-SP2-1996-2-raw.swf.gz"
+OPENB = TRACES_DIRECTORY / "openb"
 
 
-def need(trace: Path) -> None:
+def require_trace(trace: Path) -> None:
     """End with a word about where it is to be had, if it is not there."""
     if not trace.exists():
         sys.exit(f"Trace {trace} not found.\n{__doc__}")

@@ -12,7 +12,7 @@ from cluster.effects import (
     StateChanged,
     StreamReply,
 )
-from cluster.encryption import BodySealer, KeyRing, derive_key
+from cluster.encryption import BodyCipher, KeyRing, derive_key
 from cluster.errors import BadPacket, ClusterError, InvalidConfig, InvalidKey, InvalidState, NotRunning
 from cluster.gossip import Gossip
 from cluster.membership import Address, Identity, Member
@@ -21,7 +21,7 @@ from cluster.wire import Status
 __all__ = [
     "Address",
     "BadPacket",
-    "BodySealer",
+    "BodyCipher",
     "ClusterError",
     "Counters",
     "Effect",

@@ -27,7 +27,7 @@ from cluster.wire import Status
 
 MEMBERS_PER_BUCKET: Final = 8
 SYNCS_MAX: Final = 8
-JOINS_WANTED: Final = 2
+JOIN_SYNCS: Final = 2
 QUIET_S: Final = 1.0  # A table at rest for this long should equal others at rest.
 RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 4096
 
@@ -46,28 +46,28 @@ class AntiEntropy:
     """Compares tables, and reaches for seeds and lost members."""
 
     def __init__(
-        self, core: Core, judge: MemberStateMachine, seeds: Iterable[Address], known_peers: Iterable[Address]
+        self, core: Core, membership: MemberStateMachine, seeds: Iterable[Address], known_peers: Iterable[Address]
     ) -> None:
         self._core = core
-        self._judge = judge
-        self._contacts = self._others([*seeds, *known_peers])
+        self._membership = membership
+        self._contacts = self._without_self([*seeds, *known_peers])
         self._syncs: dict[int, _Sync] = {}
         self._stream_count = 0
         self._joined: set[str] = set()
-        self._pause_s = core.config.rejoin_min_s
+        self._backoff_s = core.config.rejoin_min_s
         self._last_hint_s = -QUIET_S
 
     @property
     def joined(self) -> bool:
         """Whether the table was compared with as many members as a join wants."""
-        return len(self._joined) >= min(JOINS_WANTED, len(self._core.table.live))
+        return len(self._joined) >= min(JOIN_SYNCS, len(self._core.table.live))
 
-    def _others(self, contacts: Iterable[Address]) -> list[Address]:
+    def _without_self(self, contacts: Iterable[Address]) -> list[Address]:
         return [address for address in dict.fromkeys(contacts) if address != self._core.identity.address]
 
     def join(self, contacts: Iterable[Address]) -> None:
-        self._contacts = self._others(contacts)
-        self._pause_s = self._core.config.rejoin_min_s
+        self._contacts = self._without_self(contacts)
+        self._backoff_s = self._core.config.rejoin_min_s
         for address in self._core.rng.sample(self._contacts, min(3, len(self._contacts))):
             self._open(address, "")
 
@@ -81,10 +81,10 @@ class AntiEntropy:
     def _tick(self) -> None:
         core = self._core
         core.timers.at(core.now_s + core.config.sync_interval_s * core.rng.uniform(0.95, 1.05), self._tick)
-        for entry in core.table.draw(core.rng, 1):
+        for entry in core.table.sample(core.rng, 1):
             self._open(entry.address, entry.name)
 
-    def hint(self, digest: int, sender: Entry | None) -> None:
+    def on_digest_hint(self, digest: int, sender: Entry | None) -> None:
         """A ping carried the sender's digest: if both tables should be at rest and yet differ, compare."""
         core = self._core
         if sender is None or digest == core.buckets.root & 0xFFFFFFFF:
@@ -108,9 +108,9 @@ class AntiEntropy:
         elif lost:
             self._open(core.rng.choice(lost), "")
         if not lost and self.joined:
-            self._pause_s = core.config.rejoin_max_s
-        core.timers.at(core.now_s + self._pause_s * core.rng.uniform(0.75, 1.25), self._rejoin)
-        self._pause_s = min(self._pause_s * 2, core.config.rejoin_max_s)
+            self._backoff_s = core.config.rejoin_max_s
+        core.timers.at(core.now_s + self._backoff_s * core.rng.uniform(0.75, 1.25), self._rejoin)
+        self._backoff_s = min(self._backoff_s * 2, core.config.rejoin_max_s)
 
     def _is_live(self, address: Address) -> bool:
         entry = self._core.table.by_address(address)
@@ -136,7 +136,7 @@ class AntiEntropy:
 
     # -- the server's side
 
-    def answer(self, frame: wire.Compare | wire.Exchange) -> wire.Frame:
+    def handle_request(self, frame: wire.Compare | wire.Exchange) -> wire.Frame:
         if isinstance(frame, wire.Exchange):
             records, more = self._records(frame.wanted)
             self._merge(frame.records, "")
@@ -145,12 +145,12 @@ class AntiEntropy:
         count = len(frame.buckets)
         if count & (count - 1):
             raise BadPacket("malformed", f"bucket count {count} is not a power of two")
-        own = core.buckets.fold(count)
-        differing = {index for index in range(count) if own[index] != frame.buckets[index]}
+        local = core.buckets.fold(count)
+        differing = {index for index in range(count) if local[index] != frame.buckets[index]}
         reply = wire.Differences(
             core.alive, count, tuple(sorted(differing)), tuple(core.buckets.members(count, differing))
         )
-        self._judge.hear(frame.me, frame.me.name)
+        self._membership.apply(frame.me, frame.me.name)
         return reply
 
     # -- the client's side
@@ -158,7 +158,7 @@ class AntiEntropy:
     def owns_stream(self, stream_id: int) -> bool:
         return stream_id in self._syncs
 
-    def stream_answered(self, stream_id: int, frame: wire.Frame) -> None:
+    def on_stream_reply(self, stream_id: int, frame: wire.Frame) -> None:
         sync = self._syncs.pop(stream_id)
         if isinstance(frame, wire.Differences):
             self._compare(sync, frame)
@@ -168,7 +168,7 @@ class AntiEntropy:
             if frame.more:
                 self._open(sync.address, sync.name)
 
-    def stream_failed(self, stream_id: int) -> None:
+    def on_stream_failed(self, stream_id: int) -> None:
         """Give a comparison up; another one will come."""
         self._syncs.pop(stream_id)
         self._core.counters.sync_failures += 1
@@ -176,7 +176,7 @@ class AntiEntropy:
     def _compare(self, sync: _Sync, frame: wire.Differences) -> None:
         core = self._core
         sync.name = frame.me.name
-        self._judge.hear(frame.me, frame.me.name)
+        self._membership.apply(frame.me, frame.me.name)
         if frame.count & (frame.count - 1):
             raise BadPacket("malformed", f"bucket count {frame.count} is not a power of two")
         theirs = dict(frame.members)
@@ -206,13 +206,13 @@ class AntiEntropy:
 
     def _records(self, numbers: Iterable[int]) -> tuple[tuple[wire.Record, ...], bool]:
         records: list[wire.Record] = []
-        room = RECORDS_BYTES_MAX
+        remaining_bytes = RECORDS_BYTES_MAX
         for number in numbers:
             record = self._record(number)
             if record is None:
                 continue
-            room -= 160 + sum(48 + len(entry.value or b"") for entry in record.entries)
-            if room < 0:
+            remaining_bytes -= 160 + sum(48 + len(entry.value or b"") for entry in record.entries)
+            if remaining_bytes < 0:
                 return tuple(records), True
             records.append(record)
         return tuple(records), False
@@ -220,7 +220,7 @@ class AntiEntropy:
     def _record(self, number: int) -> wire.Record | None:
         core = self._core
         if number == core.short_id:
-            status = Status.LEFT if self._judge.leaving else Status.ALIVE
+            status = Status.LEFT if self._membership.leaving else Status.ALIVE
             return wire.Record(core.alive, status, 0, core.store.entries(core.identity.name))
         entry = core.table.by_short_id(number)
         if entry is None:
@@ -228,43 +228,43 @@ class AntiEntropy:
         age_s = max(0, int(core.now_s - entry.since_s))
         return wire.Record(entry.alive, entry.status, age_s, core.store.entries(entry.name))
 
-    def _merge(self, records: Iterable[wire.Record], told_by: str) -> None:
+    def _merge(self, records: Iterable[wire.Record], source: str) -> None:
         for record in records:
-            self._merge_member(record, told_by)
+            self._merge_member(record, source)
             if record.entries:
-                self.hear_state(wire.Delta(record.alive.name, record.alive.boot_epoch, record.entries), told_by)
+                self.on_delta(wire.Delta(record.alive.name, record.alive.boot_epoch, record.entries), source)
 
-    def _merge_member(self, record: wire.Record, told_by: str) -> None:
+    def _merge_member(self, record: wire.Record, source: str) -> None:
         core = self._core
         alive, status = record.alive, record.status
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         if alive.name != core.identity.name:
             ended = status > Status.SUSPECT
-            if ended and record.age_s >= self._judge.memory_s(status) and core.table.get(alive.name) is None:
+            if ended and record.age_s >= self._membership.retention_s(status) and core.table.get(alive.name) is None:
                 return
-            heard_as = status if ended else Status.ALIVE
-            self._judge.hear_alive(alive, told_by, heard_as, core.now_s - record.age_s if ended else 0.0)
-        by = told_by or alive.name
+            initial_status = status if ended else Status.ALIVE
+            self._membership.apply_alive(alive, source, initial_status, core.now_s - record.age_s if ended else 0.0)
+        by = source or alive.name
         if status == Status.LEFT:
-            self._judge.hear(wire.Left(*about), told_by)
+            self._membership.apply(wire.Left(*about), source)
         elif status == Status.DOWN:
-            self._judge.hear(wire.Down(*about, by), told_by)
+            self._membership.apply(wire.Down(*about, by), source)
         elif status == Status.FAILED:
-            self._merge_failed(alive, by, told_by)
+            self._merge_failed(alive, by, source)
         elif alive.name == core.identity.name:
-            self._judge.hear(alive, told_by)
+            self._membership.apply(alive, source)
 
-    def _merge_failed(self, alive: wire.Alive, by: str, told_by: str) -> None:
+    def _merge_failed(self, alive: wire.Alive, by: str, source: str) -> None:
         # A peer's verdict may stem from the other side of a partition: a member this node believes alive gets the
         # chance to refute it first.
         entry = self._core.table.get(alive.name)
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         if entry is not None and not entry.live:
-            self._judge.hear(wire.Failed(*about, by), told_by)
+            self._membership.apply(wire.Failed(*about, by), source)
         else:
-            self._judge.hear(wire.Suspect(*about, by, False), told_by)
+            self._membership.apply(wire.Suspect(*about, by, False), source)
 
-    def hear_state(self, delta: wire.Delta, told_by: str) -> None:
+    def on_delta(self, delta: wire.Delta, source: str) -> None:
         """Take in what is new of a member's state, and pass it on, unless its owner tells all itself."""
         core = self._core
         if delta.name == core.identity.name:
@@ -274,13 +274,13 @@ class AntiEntropy:
         # refused here for coming before its Alive is found by the digests.
         if entry is None or delta.boot_epoch != entry.alive.boot_epoch:
             return
-        news = core.store.merge(delta.name, delta.boot_epoch, delta.entries)
-        core.effects.extend(StateChanged(delta.name, change.key, change.value) for change in news)
-        if news:
+        changes = core.store.merge(delta.name, delta.boot_epoch, delta.entries)
+        core.effects.extend(StateChanged(delta.name, change.key, change.value) for change in changes)
+        if changes:
             core.refresh_digest(entry)
             if not isinstance(delta, wire.Direct):
-                core.tell_state(delta.name, delta.boot_epoch, news, told_by)
+                core.spread_state(delta.name, delta.boot_epoch, changes, source)
         elif core.deltas:
             for change in delta.entries:
                 data = wire.encode(wire.Delta(delta.name, delta.boot_epoch, (change,)))
-                core.deltas.heard((delta.name, change.key), data, told_by)
+                core.deltas.mark_known((delta.name, change.key), data, source)

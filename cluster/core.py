@@ -20,16 +20,16 @@ import msgspec
 
 from cluster import wire
 from cluster.config import PACKET_BYTES_MAX, GossipConfig
-from cluster.dissemination import Spreader
+from cluster.dissemination import RumourQueue
 from cluster.effects import Effect, IdentityChanged, OpenStream, SendDatagram
-from cluster.encryption import HEADER_BYTES, SEAL_OVERHEAD_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
+from cluster.encryption import ENCRYPTION_OVERHEAD_BYTES, HEADER_BYTES, SESSION_BYTES, Decryptor, Encryptor, KeyRing
 from cluster.membership import Address, Entry, Identity, MemberTable, short_id
 from cluster.state import Buckets, StateStore
 from cluster.suspicion import LocalHealth
 
 # A datagram's content: the packet less the seal and the array's head. The shortest rumour has ten bytes, so that a full
 # packet stays below wire.MESSAGES_MAX.
-ROOM_BYTES: Final = PACKET_BYTES_MAX - SEAL_OVERHEAD_BYTES - 3
+PAYLOAD_BYTES_MAX: Final = PACKET_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES - 3
 
 
 @dataclass(slots=True)
@@ -120,16 +120,16 @@ class Core:
         self.identity = identity
         self.short_id = short_id(identity.name)
         self.session = rng.randbytes(SESSION_BYTES)
-        self.datagram_sealer = Sealer(key_ring, self.session, "datagram")
-        self.datagram_opener = Opener(key_ring, "datagram")
-        self.stream_sealer = Sealer(key_ring, self.session, "stream")
-        self.stream_opener = Opener(key_ring, "stream")
+        self.datagram_encryptor = Encryptor(key_ring, self.session, "datagram")
+        self.datagram_decryptor = Decryptor(key_ring, "datagram")
+        self.stream_encryptor = Encryptor(key_ring, self.session, "stream")
+        self.stream_decryptor = Decryptor(key_ring, "stream")
         self.table = MemberTable(identity.name)
         self.store = StateStore()
         self.buckets = Buckets()
         self.changed_s = 0.0
-        self.rumours = Spreader()
-        self.deltas = Spreader()
+        self.rumours = RumourQueue()
+        self.deltas = RumourQueue()
         self.health = LocalHealth(config.health_max)
         self.counters = Counters()
         self.timers = Timers()
@@ -138,7 +138,7 @@ class Core:
         self._round_due_s: float | None = None
         self._round = 0
         self._first_fanout = 0
-        self.alive = self._own_alive()
+        self.alive = self._local_alive()
 
     # -- the own identity
 
@@ -147,12 +147,12 @@ class Core:
         if boot_epoch != self.identity.boot_epoch:
             self.store.rebase(self.identity.name, boot_epoch)
         self.identity = msgspec.structs.replace(self.identity, boot_epoch=boot_epoch, incarnation=incarnation)
-        self.alive = self._own_alive()
-        self.refresh_own_digest()
+        self.alive = self._local_alive()
+        self.refresh_local_digest()
         self.effects.append(IdentityChanged(self.identity))
-        self.tell(self.identity.name, self.alive)
+        self.spread(self.identity.name, self.alive)
 
-    def _own_alive(self) -> wire.Alive:
+    def _local_alive(self) -> wire.Alive:
         identity = self.identity
         return wire.Alive(
             identity.name,
@@ -164,12 +164,12 @@ class Core:
             self.config.protocol_max,
         )
 
-    def refresh_own_digest(self) -> None:
-        own = Entry(self.alive, wire.Status.ALIVE, 0.0).digest_now()
-        self._set_digest(self.short_id, own ^ self.store.digest(self.identity.name))
+    def refresh_local_digest(self) -> None:
+        digest = Entry(self.alive, wire.Status.ALIVE, 0.0).compute_digest()
+        self._set_digest(self.short_id, digest ^ self.store.digest(self.identity.name))
 
     def refresh_digest(self, entry: Entry) -> None:
-        self._set_digest(entry.short_id, entry.digest_now() ^ self.store.digest(entry.name))
+        self._set_digest(entry.short_id, entry.compute_digest() ^ self.store.digest(entry.name))
 
     def drop_digest(self, entry: Entry) -> None:
         self._set_digest(entry.short_id, 0)
@@ -189,103 +189,103 @@ class Core:
         """Send a datagram, filled up with rumours and state the receiver isn't known to know."""
         counters = self.counters
         if to is not None and (self.rumours or self.deltas):
-            counters.bytes_out_probes += sum(map(len, parts)) + SEAL_OVERHEAD_BYTES
-            parts = parts + self.gather(to.name, ROOM_BYTES - sum(map(len, parts)))
+            counters.bytes_out_probes += sum(map(len, parts)) + ENCRYPTION_OVERHEAD_BYTES
+            parts = parts + self.gather(to.name, PAYLOAD_BYTES_MAX - sum(map(len, parts)))
         else:
-            counters.bytes_out_probes += sum(map(len, parts)) + SEAL_OVERHEAD_BYTES
+            counters.bytes_out_probes += sum(map(len, parts)) + ENCRYPTION_OVERHEAD_BYTES
         self.emit(address, parts, to)
 
-    def gather(self, peer: str, room: int) -> list[bytes]:
+    def gather(self, peer: str, bytes_max: int) -> list[bytes]:
         """Return rumours, then state, for a peer, at most `room` bytes."""
         sends_max = self.config.retransmissions(len(self.table.live) + 1)
-        rumours = self.rumours.take(peer, room, sends_max) if self.rumours else []
+        rumours = self.rumours.take(peer, bytes_max, sends_max) if self.rumours else []
         used = sum(map(len, rumours))
         self.counters.bytes_out_rumours += used
         if not self.deltas:
             return rumours
-        deltas = self.deltas.take(peer, room - used, sends_max)
+        deltas = self.deltas.take(peer, bytes_max - used, sends_max)
         self.counters.bytes_out_state += sum(map(len, deltas))
         return rumours + deltas
 
     def emit(self, address: Address, parts: list[bytes], to: Entry | None) -> None:
         """Seal and send a datagram as it is."""
         version = self.version_for(None if to is None else to.alive)
-        data = self.datagram_sealer.seal(version, wire.join(parts))
+        data = self.datagram_encryptor.encrypt(version, wire.join(parts))
         self.counters.packets_out += 1
         self.effects.append(SendDatagram(address, data))
 
-    def seal_frame(self, frame: wire.Frame, to: Entry | None, request_nonce: bytes = b"") -> bytes:
+    def encrypt_frame(self, frame: wire.Frame, to: Entry | None, request_nonce: bytes = b"") -> bytes:
         """Return a stream's frame; a reply is bound to its request."""
         version = self.version_for(None if to is None else to.alive)
-        data = self.stream_sealer.seal(version, wire.encode(frame), request_nonce)
+        data = self.stream_encryptor.encrypt(version, wire.encode(frame), request_nonce)
         self.counters.bytes_out_streams += len(data)
         return data
 
     def open_stream(self, stream_id: int, address: Address, frame: wire.Frame, to: Entry | None, wait_s: float) -> None:
-        data = self.seal_frame(frame, to)
+        data = self.encrypt_frame(frame, to)
         self.stream_nonces[stream_id] = data[:HEADER_BYTES]
         self.effects.append(OpenStream(stream_id, address, data, wait_s))
 
     # -- spreading
 
-    def tell(self, about: str, message: wire.Rumour, told_by: str = "") -> None:
+    def spread(self, about: str, message: wire.Rumour, source: str = "") -> None:
         """Queue a rumour and see that it goes on soon."""
-        self.rumours.add(about, wire.encode(message), told_by)
-        self._hurry(own=not told_by)
+        self.rumours.add(about, wire.encode(message), source)
+        self._schedule_early_round(is_local=not source)
 
-    def tell_accusation(self, message: wire.Suspect, told_by: str = "") -> None:
+    def spread_accusation(self, message: wire.Suspect, source: str = "") -> None:
         """Queue a suspicion beside those of other accusers, since each of them counts."""
-        self.rumours.add((message.name, message.by), wire.encode(message), told_by)
-        self._hurry(own=not told_by)
+        self.rumours.add((message.name, message.by), wire.encode(message), source)
+        self._schedule_early_round(is_local=not source)
 
     def drop_accusations(self, name: str, accusers: list[str]) -> None:
         """Stop telling suspicions that a newer statement has settled."""
         for by in accusers:
             self.rumours.drop((name, by))
 
-    def tell_state(self, name: str, boot_epoch: int, news: list[wire.Entry], told_by: str = "") -> None:
+    def spread_state(self, name: str, boot_epoch: int, changes: list[wire.Entry], source: str = "") -> None:
         """Queue changed keys of a node's state; a brief one waits for the next round, with others."""
         config = self.config
-        brief = [entry.key == config.brief_key for entry in news]
-        for entry, is_brief in zip(news, brief, strict=True):
+        brief = [entry.key == config.brief_key for entry in changes]
+        for entry, is_brief in zip(changes, brief, strict=True):
             data = wire.encode(wire.Delta(name, boot_epoch, (entry,)))
-            spared = self._sends_spared() if is_brief and name != self.identity.name else 0
-            self.deltas.add((name, entry.key), data, told_by, spared)
+            skipped = self._skipped_sends() if is_brief and name != self.identity.name else 0
+            self.deltas.add((name, entry.key), data, source, skipped)
         if not all(brief):
-            self._hurry(own=not told_by)
-        elif news:
-            self._plan_round(self.now_s + config.spread_interval_s)
+            self._schedule_early_round(is_local=not source)
+        elif changes:
+            self._schedule_round(self.now_s + config.spread_interval_s)
 
-    def tell_directly(self, news: wire.Entry) -> None:
+    def send_directly(self, change: wire.Entry) -> None:
         """Tell all members a changed key of the own state; those of version 1 will pass it on."""
-        about = (self.identity.name, self.identity.boot_epoch, (news,))
-        known_since = {1: wire.encode(wire.Delta(*about)), 2: wire.encode(wire.Direct(*about))}
+        about = (self.identity.name, self.identity.boot_epoch, (change,))
+        by_version = {1: wire.encode(wire.Delta(*about)), 2: wire.encode(wire.Direct(*about))}
         for entry in self.table.live:
-            part = known_since[min(self.version_for(entry.alive), 2)]
+            part = by_version[min(self.version_for(entry.alive), 2)]
             self.counters.bytes_out_state += len(part)
-            self.emit(entry.address, [part, *self.gather(entry.name, ROOM_BYTES - len(part))], entry)
+            self.emit(entry.address, [part, *self.gather(entry.name, PAYLOAD_BYTES_MAX - len(part))], entry)
 
-    def _sends_spared(self) -> int:
+    def _skipped_sends(self) -> int:
         """Return how many sends less than others a brief rumour gets."""
         return max(0, self.config.retransmissions(len(self.table.live) + 1) - self.config.brief_sends)
 
-    def _hurry(self, own: bool) -> None:
+    def _schedule_early_round(self, is_local: bool) -> None:
         self._round = 0
         config = self.config
-        if own and config.forward_jitter_s:
+        if is_local and config.forward_jitter_s:
             # No other node spreads this, so it needs no common schedule, and more sends.
             self._first_fanout = 2 * config.spread_fanout
-            self._plan_round(self.now_s)
+            self._schedule_round(self.now_s)
             return
         delay_s = self.rng.random() * (config.forward_jitter_s or config.spread_interval_s)
-        self._plan_round(self.now_s + delay_s)
+        self._schedule_round(self.now_s + delay_s)
 
-    def _plan_round(self, due_s: float) -> None:
+    def _schedule_round(self, due_s: float) -> None:
         if self._round_due_s is None or due_s < self._round_due_s:
             self._round_due_s = due_s
-            self.timers.at(due_s, self._spread, due_s)
+            self.timers.at(due_s, self._run_round, due_s)
 
-    def _spread(self, due_s: float) -> None:
+    def _run_round(self, due_s: float) -> None:
         if due_s != self._round_due_s:
             return
         self._round_due_s = None
@@ -298,13 +298,13 @@ class Core:
         if self.rumours or self.deltas:
             self._round += 1
             again = self._round == 1 and self.config.forward_jitter_s > 0
-            self._plan_round(self.now_s + (self.config.forward_again_s if again else self.config.spread_interval_s))
+            self._schedule_round(self.now_s + (self.config.forward_again_s if again else self.config.spread_interval_s))
 
     def spread_once(self, fanout: int) -> bool:
         """Send news to some live members; return whether any was new to them."""
         anything_new = False
-        for entry in self.table.draw(self.rng, fanout):
-            if parts := self.gather(entry.name, ROOM_BYTES):
+        for entry in self.table.sample(self.rng, fanout):
+            if parts := self.gather(entry.name, PAYLOAD_BYTES_MAX):
                 self.emit(entry.address, parts, entry)
                 anything_new = True
         return anything_new

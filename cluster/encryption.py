@@ -30,13 +30,13 @@ SESSION_BYTES: Final = 8
 COUNTER_BYTES: Final = 5
 HEADER_BYTES: Final = 1 + KEY_ID_BYTES + SESSION_BYTES + COUNTER_BYTES
 TAG_BYTES: Final = 16
-SEAL_OVERHEAD_BYTES: Final = HEADER_BYTES + TAG_BYTES
+ENCRYPTION_OVERHEAD_BYTES: Final = HEADER_BYTES + TAG_BYTES
 WINDOW_PACKETS: Final = 1024
 SESSIONS_MAX: Final = 16_384  # Remembered senders; the one unheard longest goes first.
 KEYS_MAX: Final = 8
 BODY_LIFETIME_S: Final = 30.0
 
-_SEALED: Final = 0xF0
+_ENCRYPTED: Final = 0xF0
 _PLAIN: Final = 0xE0
 _KEY_SLICE: Final = slice(1, 1 + KEY_ID_BYTES)
 _SESSION_SLICE: Final = slice(1 + KEY_ID_BYTES, 1 + KEY_ID_BYTES + SESSION_BYTES)
@@ -94,14 +94,18 @@ class KeyRing:
         if raw_id == self.primary:
             raise InvalidKey(f"Cannot remove key {key_id}: it is the primary key. Switch to another key first.")
         del self._keys[raw_id]
-        self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] != raw_id)
+        self._ciphers = OrderedDict(
+            (name, make_cipher) for name, make_cipher in self._ciphers.items() if name[0] != raw_id
+        )
 
     def replace(self, cluster_key: bytes, *others: bytes) -> None:
         """Hold these keys and no others; the first one seals. Errors: InvalidKey, and then nothing has changed."""
         fresh = KeyRing(cluster_key, *others, label=self.label)
         same = {key_id for key_id, key in fresh._keys.items() if self._keys.get(key_id) == key}
         self._keys, self.primary = fresh._keys, fresh.primary
-        self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] in same)
+        self._ciphers = OrderedDict(
+            (name, make_cipher) for name, make_cipher in self._ciphers.items() if name[0] in same
+        )
 
     @property
     def keys(self) -> tuple[bytes, ...]:
@@ -116,20 +120,20 @@ class KeyRing:
     def __contains__(self, key_id: bytes) -> bool:
         return key_id in self._keys
 
-    def known(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM | None:
+    def cached_cipher(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM | None:
         """Return the kept cipher of a sender's session."""
         return self._ciphers.get((key_id, session, purpose))
 
-    def cipher(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM:
+    def make_cipher(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM:
         """Make the cipher of one sender's session for one purpose. Errors: BadPacket for an unknown key."""
         cluster_key = self._keys.get(key_id)
         if cluster_key is None:
             raise BadPacket("key", key_id.hex())
         return AESGCM(derive_key(cluster_key, f"{purpose}\0{self.label}\0{session.hex()}"))
 
-    def keep(self, key_id: bytes, session: bytes, purpose: str, cipher: AESGCM) -> None:
+    def cache_cipher(self, key_id: bytes, session: bytes, purpose: str, make_cipher: AESGCM) -> None:
         """Remember the cipher of a sender that proved itself; forged sessions must not push real ones out."""
-        self._ciphers[key_id, session, purpose] = cipher
+        self._ciphers[key_id, session, purpose] = make_cipher
         if len(self._ciphers) > SESSIONS_MAX:
             self._ciphers.popitem(last=False)
 
@@ -139,12 +143,12 @@ class KeyRing:
         except ValueError:
             raw_id = b""
         if raw_id not in self._keys:
-            known = ", ".join(key.hex() for key in self._keys)
-            raise InvalidKey(f"Key {key_id!r} is not in the key ring. The available keys are {known}.")
+            key_ids = ", ".join(key.hex() for key in self._keys)
+            raise InvalidKey(f"Key {key_id!r} is not in the key ring. The available keys are {key_ids}.")
         return raw_id
 
 
-class Sealer:
+class Encryptor:
     """One sender's outgoing half: seals under its session, counting. A ring of None leaves bytes readable."""
 
     def __init__(self, key_ring: KeyRing | None, session: bytes, purpose: str) -> None:
@@ -155,7 +159,7 @@ class Sealer:
         self._purpose = purpose
         self._counter = 0
 
-    def seal(self, version: int, data: bytes, request: bytes = b"") -> bytes:
+    def encrypt(self, version: int, data: bytes, request: bytes = b"") -> bytes:
         """Return the packet. `request`: the header of what it answers; not sent, yet the same is needed at opening.
 
         An answer is sealed under its request's key: a node that was away while the keys changed can read it.
@@ -167,17 +171,17 @@ class Sealer:
         ring = self._ring
         if ring is None:
             return b"%c\0\0%b%b%b" % (_PLAIN | version, self._session, counter, data)
-        asked_under = request[_KEY_SLICE]
-        key_id = asked_under if asked_under in ring else ring.primary
-        cipher = ring.known(key_id, self._session, self._purpose)
+        request_key_id = request[_KEY_SLICE]
+        key_id = request_key_id if request_key_id in ring else ring.primary
+        cipher = ring.cached_cipher(key_id, self._session, self._purpose)
         if cipher is None:
-            cipher = ring.cipher(key_id, self._session, self._purpose)
-            ring.keep(key_id, self._session, self._purpose, cipher)
-        header = b"%c%b%b%b" % (_SEALED | version, key_id, self._session, counter)
+            cipher = ring.make_cipher(key_id, self._session, self._purpose)
+            ring.cache_cipher(key_id, self._session, self._purpose, cipher)
+        header = b"%c%b%b%b" % (_ENCRYPTED | version, key_id, self._session, counter)
         return header + cipher.encrypt(_NONCE_PADDING + counter, data, header + request)
 
 
-class Opener:
+class Decryptor:
     """The incoming half: opens any sender's packets of one purpose and refuses what came before."""
 
     def __init__(self, key_ring: KeyRing | None, purpose: str) -> None:
@@ -185,35 +189,35 @@ class Opener:
         self._purpose = purpose
         self._windows: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
-    def open(self, packet: bytes, context: bytes = b"") -> tuple[int, bytes, bytes]:
+    def decrypt(self, packet: bytes, context: bytes = b"") -> tuple[int, bytes, bytes]:
         """Return (version, session of the sender, data). Errors: BadPacket, and then nothing has changed."""
         marker = packet[0] & 0xF0 if packet else 0
-        if len(packet) < (SEAL_OVERHEAD_BYTES if self._ring is not None else HEADER_BYTES):
+        if len(packet) < (ENCRYPTION_OVERHEAD_BYTES if self._ring is not None else HEADER_BYTES):
             raise BadPacket("short", f"{len(packet)} bytes")
-        if marker != (_SEALED if self._ring is not None else _PLAIN):
+        if marker != (_ENCRYPTED if self._ring is not None else _PLAIN):
             raise BadPacket("version", f"marker {packet[0]:#x}")
         session = bytes(packet[_SESSION_SLICE])
         counter_bytes = packet[_COUNTER_SLICE]
         counter = int.from_bytes(counter_bytes, "big")
         window = self._windows.get(session, (0, 0))
-        if self._seen(window, counter):
+        if self._is_replay(window, counter):
             raise BadPacket("replayed", f"counter {counter}")
         data = packet[HEADER_BYTES:]
         if self._ring is not None:
             key_id = bytes(packet[_KEY_SLICE])
-            known = self._ring.known(key_id, session, self._purpose)
-            cipher = known or self._ring.cipher(key_id, session, self._purpose)
+            cached = self._ring.cached_cipher(key_id, session, self._purpose)
+            cipher = cached or self._ring.make_cipher(key_id, session, self._purpose)
             try:
                 data = cipher.decrypt(_NONCE_PADDING + counter_bytes, data, packet[:HEADER_BYTES] + context)
             except InvalidTag:
                 raise BadPacket("forged", "authentication failed") from None
-            if known is None:
-                self._ring.keep(key_id, session, self._purpose, cipher)
+            if cached is None:
+                self._ring.cache_cipher(key_id, session, self._purpose, cipher)
         self._remember(session, window, counter)
         return packet[0] & 0x0F, session, data
 
     @staticmethod
-    def _seen(window: tuple[int, int], counter: int) -> bool:
+    def _is_replay(window: tuple[int, int], counter: int) -> bool:
         highest, bits = window
         if counter > highest:
             return False
@@ -234,7 +238,7 @@ class Opener:
             self._windows.popitem(last=False)
 
 
-class BodySealer:
+class BodyCipher:
     """Seals the bodies of requests and replies between nodes; each peer keeps one.
 
     A body carries its sender's name and the time it was sealed, and is refused when it is older than `lifetime_s` or
@@ -256,17 +260,17 @@ class BodySealer:
         self._prefix = bytes([len(name)]) + name
         self._clock = clock
         self._lifetime_s = lifetime_s
-        self._sealer = Sealer(key_ring, session, "body")
-        self._opener = Opener(key_ring, "body")
+        self._encryptor = Encryptor(key_ring, session, "body")
+        self._decryptor = Decryptor(key_ring, "body")
 
-    def seal(self, body: bytes, reply_to: bytes = b"") -> bytes:
+    def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
         """Return the sealed body; `reply_to` is the nonce of the request that it answers."""
         sent_ms = int(self._clock() * 1000).to_bytes(8, "big")
-        return self._sealer.seal(1, sent_ms + self._prefix + body, reply_to)
+        return self._encryptor.encrypt(1, sent_ms + self._prefix + body, reply_to)
 
-    def open(self, sealed: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
+    def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
         """Return (sender's name, body). Errors: BadPacket."""
-        version, _, data = self._opener.open(sealed, reply_to)
+        version, _, data = self._decryptor.decrypt(encrypted, reply_to)
         if version != 1:
             raise BadPacket("version", f"body version {version}")
         if len(data) < 10 or len(data) < 9 + data[8]:
@@ -283,6 +287,6 @@ class BodySealer:
             raise BadPacket("malformed", "the sender's name is not valid UTF-8") from None
 
     @staticmethod
-    def nonce_of(sealed: bytes) -> bytes:
+    def nonce_of(encrypted: bytes) -> bytes:
         """Return what identifies a sealed request, to bind its reply to."""
-        return sealed[:HEADER_BYTES]
+        return encrypted[:HEADER_BYTES]

@@ -21,7 +21,7 @@ from cluster.anti_entropy import AntiEntropy
 from cluster.config import FRAME_BYTES_MAX, PACKET_BYTES_MAX, GossipConfig, check_name
 from cluster.core import Core, Counters
 from cluster.effects import Effect, NameConflict, StreamReply
-from cluster.encryption import HEADER_BYTES, KeyRing, Opener
+from cluster.encryption import HEADER_BYTES, Decryptor, KeyRing
 from cluster.errors import BadPacket, InvalidConfig, NotRunning
 from cluster.member_state import MemberStateMachine
 from cluster.membership import Address, Entry, Identity, Member
@@ -54,9 +54,9 @@ class Gossip:
             raise InvalidConfig("identity", identity, "The boot epoch and the incarnation must not be negative.")
         self._core = Core(config, identity, key_ring, rng)
         self._prober = Prober(self._core)
-        self._judge = MemberStateMachine(self._core, self._prober.check_soon)
-        self._prober.judge = self._judge
-        self._repair = AntiEntropy(self._core, self._judge, seeds, known_peers)
+        self._membership = MemberStateMachine(self._core, self._prober.check_soon)
+        self._prober.membership = self._membership
+        self._anti_entropy = AntiEntropy(self._core, self._membership, seeds, known_peers)
         self._started = False
         self._stalled_s = 0.0
 
@@ -70,116 +70,116 @@ class Gossip:
         core = self._core
         core.now_s = now
         core.changed_s = now
-        core.refresh_own_digest()
+        core.refresh_local_digest()
         self._prober.start()
-        self._repair.start()
-        return self._take()
+        self._anti_entropy.start()
+        return self._take_effects()
 
     def adopt(self, now: float, members: Iterable[wire.Alive]) -> list[Effect]:
         """Take members for alive, silently: a simulated cluster starts formed."""
-        self._enter(now)
+        self._advance_time(now)
         for alive in members:
-            self._judge.adopt(alive)
-        return self._take()
+            self._membership.adopt(alive)
+        return self._take_effects()
 
     def handle_datagram(self, now: float, data: bytes, source: Address) -> list[Effect]:
         """Take in one UDP packet."""
-        self._enter(now)
+        self._advance_time(now)
         core = self._core
         core.counters.packets_in += 1
         core.counters.bytes_in += len(data)
         try:
-            session, content = self._open(core.datagram_opener, data, PACKET_BYTES_MAX)
+            session, content = self._decrypt(core.datagram_decryptor, data, PACKET_BYTES_MAX)
             messages = wire.decode_datagram(content)
         except BadPacket:
             core.counters.packets_bad += 1
-            return self._take()
+            return self._take_effects()
         sender = core.table.by_session(session)
         for message in messages:
-            self._hear(message, sender, source)
-        return self._take()
+            self._dispatch(message, sender, source)
+        return self._take_effects()
 
-    def _hear(self, message: wire.Datagram, sender: Entry | None, source: Address) -> None:
+    def _dispatch(self, message: wire.Datagram, sender: Entry | None, source: Address) -> None:
         prober = self._prober
         if isinstance(message, wire.Ping):
-            if prober.hear_ping(message, sender, source):
-                self._repair.hint(message.digest, sender)
+            if prober.on_ping(message, sender, source):
+                self._anti_entropy.on_digest_hint(message.digest, sender)
         elif isinstance(message, wire.Ack):
-            prober.hear_ack(message, sender)
+            prober.on_ack(message, sender)
         elif isinstance(message, wire.Delta):
-            self._repair.hear_state(message, "" if sender is None else sender.name)
+            self._anti_entropy.on_delta(message, "" if sender is None else sender.name)
         elif isinstance(message, wire.Nack):
-            prober.hear_nack(message, sender)
+            prober.on_nack(message, sender)
         elif isinstance(message, wire.PingRequest):
-            prober.hear_request(message, sender, source)
+            prober.on_ping_request(message, sender, source)
         else:
-            self._judge.hear(message, "" if sender is None else sender.name)
+            self._membership.apply(message, "" if sender is None else sender.name)
 
     def handle_stream(self, now: float, data: bytes, source: Address) -> list[Effect]:
         """Take in the request frame of a stream that a peer opened; a StreamReply among the effects is its answer."""
-        self._enter(now)
+        self._advance_time(now)
         core = self._core
         core.counters.bytes_in += len(data)
         try:
-            session, content = self._open(core.stream_opener, data, FRAME_BYTES_MAX)
-            reply = self._answer(wire.decode_frame(content))
+            session, content = self._decrypt(core.stream_decryptor, data, FRAME_BYTES_MAX)
+            reply = self._handle_request(wire.decode_frame(content))
         except BadPacket:
             core.counters.packets_bad += 1
-            return self._take()
+            return self._take_effects()
         if reply is not None:
             sender = core.table.by_session(session)
-            core.effects.append(StreamReply(core.seal_frame(reply, sender, data[:HEADER_BYTES])))
-        return self._take()
+            core.effects.append(StreamReply(core.encrypt_frame(reply, sender, data[:HEADER_BYTES])))
+        return self._take_effects()
 
-    def _answer(self, frame: wire.Frame) -> wire.Frame | None:
+    def _handle_request(self, frame: wire.Frame) -> wire.Frame | None:
         if isinstance(frame, wire.Ping):
             return wire.Ack(frame.sequence) if frame.target == self._core.short_id else None
         if isinstance(frame, wire.Compare | wire.Exchange):
-            return self._repair.answer(frame)
+            return self._anti_entropy.handle_request(frame)
         raise BadPacket("malformed", "received a reply instead of a request")
 
     def handle_reply(self, now: float, stream_id: int, data: bytes) -> list[Effect]:
         """Take in the reply frame of a stream this node opened."""
-        self._enter(now)
+        self._advance_time(now)
         core = self._core
         core.counters.bytes_in += len(data)
         nonce = core.stream_nonces.pop(stream_id, None)
         if nonce is None:
-            return self._take()
+            return self._take_effects()
         try:
-            _, content = self._open(core.stream_opener, data, FRAME_BYTES_MAX, nonce)
+            _, content = self._decrypt(core.stream_decryptor, data, FRAME_BYTES_MAX, nonce)
             frame = wire.decode_frame(content)
-            owner = self._prober if self._prober.owns_stream(stream_id) else self._repair
-            owner.stream_answered(stream_id, frame)
+            owner = self._prober if self._prober.owns_stream(stream_id) else self._anti_entropy
+            owner.on_stream_reply(stream_id, frame)
         except BadPacket:
             core.counters.packets_bad += 1
             self._fail_stream(stream_id, "silent")
-        return self._take()
+        return self._take_effects()
 
     def handle_stream_failed(self, now: float, stream_id: int, reason: str) -> list[Effect]:
         """A stream brought no reply: `reason` is "refused", "unreachable" (never connected) or "silent" (connected)."""
-        self._enter(now)
+        self._advance_time(now)
         self._core.stream_nonces.pop(stream_id, None)
         self._fail_stream(stream_id, reason)
-        return self._take()
+        return self._take_effects()
 
     def _fail_stream(self, stream_id: int, reason: str) -> None:
         if self._prober.owns_stream(stream_id):
-            self._prober.stream_failed(stream_id, reason)
-        elif self._repair.owns_stream(stream_id):
-            self._repair.stream_failed(stream_id)
+            self._prober.on_stream_failed(stream_id, reason)
+        elif self._anti_entropy.owns_stream(stream_id):
+            self._anti_entropy.on_stream_failed(stream_id)
 
     def handle_refused(self, now: float, address: Address) -> list[Effect]:
         """A datagram of ours met a host without an agent (ICMP port unreachable)."""
-        self._enter(now)
-        self._prober.hear_refused(address)
-        return self._take()
+        self._advance_time(now)
+        self._prober.on_refused(address)
+        return self._take_effects()
 
     def handle_timer(self, now: float) -> list[Effect]:
         """Do what is due."""
-        self._enter(now)
+        self._advance_time(now)
         self._core.timers.run(self._core.now_s + ROUNDING_S)
-        return self._take()
+        return self._take_effects()
 
     def next_timer(self) -> float | None:
         """Return when handle_timer wants to be called, None while nothing is due ever."""
@@ -191,48 +191,48 @@ class Gossip:
 
         `often`: the key changes all the time, so that single values may be missed.
         """
-        self._enter(now)
+        self._advance_time(now)
         core = self._core
         identity = core.identity
         entry = core.store.write(identity.name, identity.boot_epoch, key, value)
         if entry is not None:
-            core.refresh_own_digest()
+            core.refresh_local_digest()
             if often and len(core.table.live) <= core.config.direct_peers:
-                core.tell_directly(entry)
+                core.send_directly(entry)
             else:
-                core.tell_state(identity.name, identity.boot_epoch, [entry])
-        return self._take()
+                core.spread_state(identity.name, identity.boot_epoch, [entry])
+        return self._take_effects()
 
     def reclaim_name(self, now: float, conflict: NameConflict) -> list[Effect]:
         """No node answers at the other address of this node's name: continue with a higher incarnation."""
-        self._enter(now)
-        said = (conflict.boot_epoch, conflict.incarnation)
-        if said > (self._core.identity.boot_epoch, self._core.identity.incarnation):
+        self._advance_time(now)
+        claimed = (conflict.boot_epoch, conflict.incarnation)
+        if claimed > (self._core.identity.boot_epoch, self._core.identity.incarnation):
             self._core.assert_identity(conflict.boot_epoch, conflict.incarnation + 1)
-        return self._take()
+        return self._take_effects()
 
     def join(self, now: float, contacts: Iterable[Address]) -> list[Effect]:
         """Reach for these members, where none were given at the start."""
-        self._enter(now)
-        self._repair.join(contacts)
-        return self._take()
+        self._advance_time(now)
+        self._anti_entropy.join(contacts)
+        return self._take_effects()
 
     def leave(self, now: float) -> list[Effect]:
         """Announce that this node leaves for good. Run on for a moment, so that the news spreads."""
-        self._enter(now)
+        self._advance_time(now)
         core = self._core
-        if not self._judge.leaving:
-            self._judge.leaving = True
+        if not self._membership.leaving:
+            self._membership.leaving = True
             identity = core.identity
-            core.tell(identity.name, wire.Left(identity.name, identity.boot_epoch, identity.incarnation))
+            core.spread(identity.name, wire.Left(identity.name, identity.boot_epoch, identity.incarnation))
             core.spread_once(LEAVE_FANOUT)
-        return self._take()
+        return self._take_effects()
 
     def remove(self, now: float, name: str) -> list[Effect]:
         """Say good-bye for a member that failed and won't come back, so that all forget it soon. Others stay."""
-        self._enter(now)
-        self._judge.remove(name)
-        return self._take()
+        self._advance_time(now)
+        self._membership.remove(name)
+        return self._take_effects()
 
     # -- queries
 
@@ -248,7 +248,7 @@ class Gossip:
 
     def self_member(self) -> Member:
         identity = self._core.identity
-        status = Status.LEFT if self._judge.leaving else Status.ALIVE
+        status = Status.LEFT if self._membership.leaving else Status.ALIVE
         return Member(identity.name, identity.address, status, identity.incarnation, identity.boot_epoch)
 
     def state_of(self, name: str) -> Mapping[str, bytes]:
@@ -272,7 +272,7 @@ class Gossip:
     @property
     def joined(self) -> bool:
         """Whether the table was compared with two members (or with all there are)."""
-        return self._repair.joined
+        return self._anti_entropy.joined
 
     @property
     def digest(self) -> int:
@@ -281,7 +281,7 @@ class Gossip:
 
     # -- time
 
-    def _enter(self, now: float) -> None:
+    def _advance_time(self, now: float) -> None:
         if not self._started:
             raise NotRunning("The gossip state machine is not running. Call `start()` first.")
         core = self._core
@@ -300,16 +300,16 @@ class Gossip:
         core.counters.loop_lag_s = lag_s
         core.health.change(1 + int(lag_s / core.config.probe_interval_s))
 
-    def _open(self, opener: Opener, data: bytes, bytes_max: int, context: bytes = b"") -> tuple[bytes, bytes]:
+    def _decrypt(self, decryptor: Decryptor, data: bytes, bytes_max: int, context: bytes = b"") -> tuple[bytes, bytes]:
         if len(data) > bytes_max:
             raise BadPacket("too-long", f"{len(data)} bytes")
-        version, session, content = opener.open(data, context)
+        version, session, content = decryptor.decrypt(data, context)
         config = self._core.config
         if not config.protocol_min <= version <= config.protocol_max:
             raise BadPacket("version", f"{version}; this node supports {config.protocol_min} to {config.protocol_max}")
         return session, content
 
-    def _take(self) -> list[Effect]:
+    def _take_effects(self) -> list[Effect]:
         effects = self._core.effects
         self._core.effects = []
         return effects

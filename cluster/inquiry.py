@@ -11,7 +11,7 @@ import random
 
 from cluster import wire
 from cluster.config import FRAME_BYTES_MAX, GossipConfig
-from cluster.encryption import HEADER_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
+from cluster.encryption import HEADER_BYTES, SESSION_BYTES, Decryptor, Encryptor, KeyRing
 from cluster.errors import BadPacket
 from cluster.membership import short_id
 
@@ -21,33 +21,33 @@ class Inquiry:
 
     def __init__(self, config: GossipConfig, key_ring: KeyRing | None, rng: random.Random) -> None:
         self._version = config.protocol_min
-        self._sealer = Sealer(key_ring, rng.randbytes(SESSION_BYTES), "stream")
-        self._opener = Opener(key_ring, "stream")
+        self._encryptor = Encryptor(key_ring, rng.randbytes(SESSION_BYTES), "stream")
+        self._decryptor = Decryptor(key_ring, "stream")
 
-    def what_is_known(self, name: str) -> bytes:
+    def record_request(self, name: str) -> bytes:
         """Return the question what a member knows of a name."""
-        return self._seal(wire.Exchange((), (short_id(name),)))
+        return self._encrypt(wire.Exchange((), (short_id(name),)))
 
-    def are_you(self, name: str) -> bytes:
+    def identity_request(self, name: str) -> bytes:
         """Return the question that only the node of this name answers."""
-        return self._seal(wire.Ping(1, short_id(name), 0))
+        return self._encrypt(wire.Ping(1, short_id(name), 0))
 
-    def record(self, question: bytes, reply: bytes, name: str) -> wire.Record | None:
+    def read_record(self, request: bytes, reply: bytes, name: str) -> wire.Record | None:
         """Return what the member knows, None for nothing. BadPacket for what is no answer to this question."""
-        frame = self._open(question, reply)
+        frame = self._decrypt(request, reply)
         if not isinstance(frame, wire.Records):
             raise BadPacket("malformed", "unexpected type of reply to an inquiry")
-        return next((record for record in frame.records if record.alive.name == name), None)
+        return next((read_record for read_record in frame.records if read_record.alive.name == name), None)
 
-    def is_it(self, question: bytes, reply: bytes) -> bool:
+    def confirms_identity(self, request: bytes, reply: bytes) -> bool:
         """Whether the node asked for has answered; BadPacket."""
-        return isinstance(self._open(question, reply), wire.Ack)
+        return isinstance(self._decrypt(request, reply), wire.Ack)
 
-    def _seal(self, frame: wire.Frame) -> bytes:
-        return self._sealer.seal(self._version, wire.encode(frame))
+    def _encrypt(self, frame: wire.Frame) -> bytes:
+        return self._encryptor.encrypt(self._version, wire.encode(frame))
 
-    def _open(self, question: bytes, reply: bytes) -> wire.Frame:
+    def _decrypt(self, request: bytes, reply: bytes) -> wire.Frame:
         if len(reply) > FRAME_BYTES_MAX:
             raise BadPacket("too-long", f"{len(reply)} bytes")
-        _, _, content = self._opener.open(reply, question[:HEADER_BYTES])
+        _, _, content = self._decryptor.decrypt(reply, request[:HEADER_BYTES])
         return wire.decode_frame(content)

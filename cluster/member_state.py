@@ -33,39 +33,41 @@ class MemberStateMachine:
 
     # -- what others say
 
-    def hear(self, message: wire.Rumour, told_by: str) -> None:
+    def apply(self, message: wire.Rumour, source: str) -> None:
         """Apply one statement; stale ones change nothing."""
         if message.name == self._core.identity.name:
-            self._hear_of_self(message)
+            self._apply_about_self(message)
         elif isinstance(message, wire.Alive):
-            self.hear_alive(message, told_by)
+            self.apply_alive(message, source)
         elif isinstance(message, wire.Suspect):
-            self._hear_suspect(message, told_by)
+            self._apply_suspect(message, source)
         else:
-            self._hear_end(message, STATUS_OF[type(message)], told_by)
+            self._apply_departure(message, STATUS_OF[type(message)], source)
 
-    def hear_alive(self, alive: wire.Alive, told_by: str, status: Status = Status.ALIVE, since_s: float = 0.0) -> None:
+    def apply_alive(self, alive: wire.Alive, source: str, status: Status = Status.ALIVE, since_s: float = 0.0) -> None:
         """Take in a new member, or a member's newer assertion of itself."""
         core = self._core
         entry = core.table.get(alive.name)
         if entry is None:
-            self._admit(alive, told_by, status, since_s or core.now_s)
+            self._admit(alive, source, status, since_s or core.now_s)
             return
         known = entry.alive
         if (alive.boot_epoch, alive.incarnation) <= (known.boot_epoch, known.incarnation):
-            core.rumours.heard(alive.name, wire.encode(alive), told_by) if core.rumours else None
+            core.rumours.mark_known(alive.name, wire.encode(alive), source) if core.rumours else None
             return
-        reborn = alive.boot_epoch > known.boot_epoch
+        restarted = alive.boot_epoch > known.boot_epoch
         moved = (alive.host, alive.port) != (known.host, known.port)
-        if reborn:
+        if restarted:
             self._drop_state(alive.name)
         if entry.status == Status.SUSPECT:
             core.counters.suspicions_false += 1
-        why = "restarted" if reborn else "refuted" if entry.status != Status.ALIVE else "new incarnation"
-        self._change(entry, Status.ALIVE, f"{why} at {alive.host}:{alive.port}" if moved else why, alive.name, alive)
-        core.tell(alive.name, alive, told_by)
+        reason = "restarted" if restarted else "refuted" if entry.status != Status.ALIVE else "new incarnation"
+        self._change(
+            entry, Status.ALIVE, f"{reason} at {alive.host}:{alive.port}" if moved else reason, alive.name, alive
+        )
+        core.spread(alive.name, alive, source)
 
-    def _admit(self, alive: wire.Alive, told_by: str, status: Status, since_s: float) -> None:
+    def _admit(self, alive: wire.Alive, source: str, status: Status, since_s: float) -> None:
         core = self._core
         config = core.config
         if len(core.table) >= MEMBERS_MAX - 1:
@@ -77,9 +79,9 @@ class MemberStateMachine:
         core.refresh_digest(entry)
         core.effects.append(MemberChanged(entry.snapshot(), None, status, "joined", alive.name))
         if status == Status.ALIVE:
-            core.tell(alive.name, alive, told_by)
+            core.spread(alive.name, alive, source)
         else:
-            self._plan_forgetting(entry)
+            self._schedule_forget(entry)
 
     def adopt(self, alive: wire.Alive) -> None:
         """Add a member without notifying anybody."""
@@ -93,30 +95,32 @@ class MemberStateMachine:
         for key in self._core.store.forget(name):
             self._core.effects.append(StateChanged(name, key, None))
 
-    def _hear_suspect(self, message: wire.Suspect, told_by: str) -> None:
+    def _apply_suspect(self, message: wire.Suspect, source: str) -> None:
         entry = self._core.table.get(message.name)
-        if entry is None or not self._concerns(entry, message.boot_epoch, message.incarnation):
+        if entry is None or not self._is_current(entry, message.boot_epoch, message.incarnation):
             return
-        self._accuse(entry, message.by, message.silent, told_by)
+        self._accuse(entry, message.by, message.silent, source)
 
-    def _hear_end(self, message: wire.Down | wire.Failed | wire.Left, status: Status, told_by: str) -> None:
+    def _apply_departure(self, message: wire.Down | wire.Failed | wire.Left, status: Status, source: str) -> None:
         entry = self._core.table.get(message.name)
-        if entry is None or not self._concerns(entry, message.boot_epoch, message.incarnation):
+        if entry is None or not self._is_current(entry, message.boot_epoch, message.incarnation):
             return
         if status <= entry.status:
-            self._core.rumours.heard(message.name, wire.encode(message), told_by)
+            self._core.rumours.mark_known(message.name, wire.encode(message), source)
             return
         by = message.name if isinstance(message, wire.Left) else message.by
-        self._end(entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response"), by, told_by)
+        self._mark_departed(
+            entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response"), by, source
+        )
 
-    def _concerns(self, entry: Entry, boot_epoch: int, incarnation: int) -> bool:
+    def _is_current(self, entry: Entry, boot_epoch: int, incarnation: int) -> bool:
         """Return whether a statement is about the member's present life, taking over a higher incarnation."""
         alive = entry.alive
         if boot_epoch != alive.boot_epoch or incarnation < alive.incarnation:
             return False
         if incarnation > alive.incarnation:
             newer = msgspec.structs.replace(alive, incarnation=incarnation)
-            self._settle_suspicion(entry)
+            self._clear_suspicion(entry)
             self._change(entry, Status.ALIVE, "new incarnation", alive.name, newer)
         return True
 
@@ -130,21 +134,21 @@ class MemberStateMachine:
         """Declare an agent gone, its host having refused this node and others."""
         if entry.live:
             self._core.counters.downs += 1
-            self._end(entry, Status.DOWN, f"refused {', '.join(refused_by)}", self._core.identity.name, "")
+            self._mark_departed(entry, Status.DOWN, f"refused {', '.join(refused_by)}", self._core.identity.name, "")
 
     def remove(self, name: str) -> None:
         """Say good-bye for a member that failed; for no other, as its containers may run on."""
         entry = self._core.table.get(name)
         if entry is not None and entry.status == Status.FAILED:
-            self._end(entry, Status.LEFT, "removed", self._core.identity.name, "")
+            self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
 
-    def still_down(self, entry: Entry) -> None:
+    def confirm_down(self, entry: Entry) -> None:
         """Note that the host of an agent that is down still answers."""
-        self._settle_suspicion(entry)
+        self._clear_suspicion(entry)
 
     # -- suspicion
 
-    def _accuse(self, entry: Entry, by: str, silent: bool, told_by: str) -> None:
+    def _accuse(self, entry: Entry, by: str, silent: bool, source: str) -> None:
         core = self._core
         if entry.status > Status.DOWN:
             return
@@ -159,12 +163,12 @@ class MemberStateMachine:
             if by != core.identity.name:
                 self._check(entry)
         elif not suspicion.confirm(by, silent, core.config.suspicion_confirmations):
-            core.rumours.heard((alive.name, by), wire.encode(statement), told_by)
+            core.rumours.mark_known((alive.name, by), wire.encode(statement), source)
             return
-        core.tell_accusation(statement, told_by)
-        self._plan_expiry(entry, suspicion)
+        core.spread_accusation(statement, source)
+        self._schedule_expiry(entry, suspicion)
 
-    def _plan_expiry(self, entry: Entry, suspicion: Suspicion) -> None:
+    def _schedule_expiry(self, entry: Entry, suspicion: Suspicion) -> None:
         core = self._core
         members = len(core.table.live) + 1
         wait_s = timeout_s(core.config, members, suspicion.confirmations, suspicion.silent)
@@ -179,21 +183,21 @@ class MemberStateMachine:
             return
         if entry.status == Status.DOWN and suspicion.confirmations < min(2, len(core.table.live) - 1):
             # One node's bad link must not turn "agent gone" into "host gone", as no agent is left to refute it.
-            self._settle_suspicion(entry)
+            self._clear_suspicion(entry)
             return
         core.counters.failures += 1
         waited_s = core.now_s - suspicion.started_s
-        why = f"suspected for {waited_s:.1f} s by {', '.join(suspicion.accusers)}"
-        self._end(entry, Status.FAILED, why, core.identity.name, "")
+        reason = f"suspected for {waited_s:.1f} s by {', '.join(suspicion.accusers)}"
+        self._mark_departed(entry, Status.FAILED, reason, core.identity.name, "")
 
-    def _settle_suspicion(self, entry: Entry) -> None:
+    def _clear_suspicion(self, entry: Entry) -> None:
         if entry.suspicion is not None:
             self._core.drop_accusations(entry.name, entry.suspicion.accusers)
             entry.suspicion = None
 
     # -- transitions
 
-    def _end(self, entry: Entry, status: Status, why: str, by: str, told_by: str) -> None:
+    def _mark_departed(self, entry: Entry, status: Status, reason: str, by: str, source: str) -> None:
         alive = entry.alive
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         statement: wire.Rumour = wire.Left(*about)
@@ -201,12 +205,12 @@ class MemberStateMachine:
             statement = wire.Down(*about, by)
         elif status == Status.FAILED:
             statement = wire.Failed(*about, by)
-        self._settle_suspicion(entry)
-        self._change(entry, status, why, by)
-        self._core.tell(alive.name, statement, told_by)
-        self._plan_forgetting(entry)
+        self._clear_suspicion(entry)
+        self._change(entry, status, reason, by)
+        self._core.spread(alive.name, statement, source)
+        self._schedule_forget(entry)
 
-    def _change(self, entry: Entry, status: Status, why: str, by: str, alive: wire.Alive | None = None) -> None:
+    def _change(self, entry: Entry, status: Status, reason: str, by: str, alive: wire.Alive | None = None) -> None:
         core = self._core
         old = entry.status
         moved = alive is not None and (alive.host, alive.port, alive.boot_epoch) != (
@@ -215,17 +219,17 @@ class MemberStateMachine:
             entry.alive.boot_epoch,
         )
         if alive is not None:
-            self._settle_suspicion(entry)
+            self._clear_suspicion(entry)
         core.table.change(entry, status, core.now_s, alive)
         core.refresh_digest(entry)
         if old != status or moved:
-            core.effects.append(MemberChanged(entry.snapshot(), old, status, why, by))
+            core.effects.append(MemberChanged(entry.snapshot(), old, status, reason, by))
 
-    def _plan_forgetting(self, entry: Entry) -> None:
-        due_s = entry.since_s + self.memory_s(entry.status)
+    def _schedule_forget(self, entry: Entry) -> None:
+        due_s = entry.since_s + self.retention_s(entry.status)
         self._core.timers.at(due_s, self._forget, entry, entry.status, entry.since_s)
 
-    def memory_s(self, status: Status) -> float:
+    def retention_s(self, status: Status) -> float:
         config = self._core.config
         return config.forget_left_after_s if status == Status.LEFT else config.forget_after_s
 
@@ -233,7 +237,7 @@ class MemberStateMachine:
         core = self._core
         if (entry.status, entry.since_s) != (status, since_s) or core.table.get(entry.name) is not entry:
             return
-        self._settle_suspicion(entry)
+        self._clear_suspicion(entry)
         core.table.forget(entry)
         core.drop_digest(entry)
         self._drop_state(entry.name)
@@ -241,25 +245,25 @@ class MemberStateMachine:
 
     # -- being spoken of
 
-    def _hear_of_self(self, message: wire.Rumour) -> None:
+    def _apply_about_self(self, message: wire.Rumour) -> None:
         identity = self._core.identity
-        said = (message.boot_epoch, message.incarnation)
-        if self.leaving or said < (identity.boot_epoch, identity.incarnation):
+        claimed = (message.boot_epoch, message.incarnation)
+        if self.leaving or claimed < (identity.boot_epoch, identity.incarnation):
             return
         if isinstance(message, wire.Alive):
-            self._hear_namesake(message, said)
+            self._apply_same_name(message, claimed)
             return
         self._core.counters.refutations += 1
         if isinstance(message, wire.Suspect):
             self._core.health.change(+1)
         self._core.assert_identity(message.boot_epoch, message.incarnation + 1)
 
-    def _hear_namesake(self, alive: wire.Alive, said: tuple[int, int]) -> None:
+    def _apply_same_name(self, alive: wire.Alive, claimed: tuple[int, int]) -> None:
         core = self._core
         if alive.session == core.session:
             return
         if (alive.host, alive.port) == core.identity.address:
             # An earlier life that counted further than our disk remembers: go on above it.
             core.assert_identity(alive.boot_epoch, alive.incarnation + 1)
-        elif said > (core.identity.boot_epoch, core.identity.incarnation):
+        elif claimed > (core.identity.boot_epoch, core.identity.incarnation):
             core.effects.append(NameConflict((alive.host, alive.port), alive.boot_epoch, alive.incarnation))

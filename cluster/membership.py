@@ -117,7 +117,7 @@ class Entry:
         alive = self.alive
         return Member(alive.name, self.address, self.status, alive.incarnation, alive.boot_epoch, self.since_s)
 
-    def digest_now(self) -> int:
+    def compute_digest(self) -> int:
         """Return 63 bits that differ whenever two tables disagree on more than a passing suspicion."""
         alive = self.alive
         settled = Status.ALIVE if self.status == Status.SUSPECT else self.status
@@ -127,8 +127,8 @@ class Entry:
 class MemberTable:
     """All members but this node itself, with constant-time draws among the live ones and a ring ordered by hash."""
 
-    def __init__(self, own_name: str) -> None:
-        self._own_key = (short_id(own_name), own_name)
+    def __init__(self, local_name: str) -> None:
+        self._local_key = (short_id(local_name), local_name)
         self._entries: dict[str, Entry] = {}
         self.live: list[Entry] = []
         """The alive and suspect members, in no particular order; like `failed` not to be changed by others."""
@@ -164,7 +164,7 @@ class MemberTable:
         self._by_address[entry.address] = entry
         bisect.insort(self._ring, entry.ring_key)
         if entry.live:
-            self._enlist(entry)
+            self._add_live(entry)
         elif entry.status == Status.FAILED:
             self.failed[entry.name] = entry
 
@@ -176,7 +176,7 @@ class MemberTable:
             if alive.session != entry.alive.session:
                 self._by_session.pop(entry.alive.session, None)
                 self._by_session[alive.session] = entry
-            self._leave_address(entry)
+            self._unindex_address(entry)
             entry.alive = alive
             self._by_address[entry.address] = entry
         was_live = entry.live
@@ -188,35 +188,35 @@ class MemberTable:
             else:
                 self.failed.pop(entry.name, None)
         if was_live != entry.live:
-            (self._delist if was_live else self._enlist)(entry)
+            (self._remove_live if was_live else self._add_live)(entry)
 
     def forget(self, entry: Entry) -> None:
         if entry.live:
-            self._delist(entry)
+            self._remove_live(entry)
         del self._entries[entry.name]
         self.failed.pop(entry.name, None)
         self._by_session.pop(entry.alive.session, None)
         self._by_id.pop(entry.short_id, None)
-        self._leave_address(entry)
+        self._unindex_address(entry)
         del self._ring[bisect.bisect_left(self._ring, entry.ring_key)]
 
-    def draw(self, rng: random.Random, count: int, without: str = "") -> list[Entry]:
+    def sample(self, rng: random.Random, count: int, without: str = "") -> list[Entry]:
         """Return up to `count` different live members, drawn evenly."""
         live = self.live
         if count + 1 >= len(live):
-            drawn = [entry for entry in live if entry.name != without]
-            rng.shuffle(drawn)
-            return drawn[:count]
-        drawn = []
-        while len(drawn) < count:
+            chosen = [entry for entry in live if entry.name != without]
+            rng.shuffle(chosen)
+            return chosen[:count]
+        chosen = []
+        while len(chosen) < count:
             entry = live[int(rng.random() * len(live))]
-            if entry.name != without and entry not in drawn:
-                drawn.append(entry)
-        return drawn
+            if entry.name != without and entry not in chosen:
+                chosen.append(entry)
+        return chosen
 
     def ring_targets(self, down_max: int) -> list[Entry]:
         """Return the members that this node watches: the next live one on the ring, and those down in between."""
-        start = bisect.bisect(self._ring, self._own_key)
+        start = bisect.bisect(self._ring, self._local_key)
         targets: list[Entry] = []
         for step in range(len(self._ring)):
             entry = self._entries[self._ring[(start + step) % len(self._ring)][1]]
@@ -226,15 +226,15 @@ class MemberTable:
                 targets.append(entry)
         return targets
 
-    def _leave_address(self, entry: Entry) -> None:
+    def _unindex_address(self, entry: Entry) -> None:
         if self._by_address.get(entry.address) is entry:
             del self._by_address[entry.address]
 
-    def _enlist(self, entry: Entry) -> None:
+    def _add_live(self, entry: Entry) -> None:
         entry.position = len(self.live)
         self.live.append(entry)
 
-    def _delist(self, entry: Entry) -> None:
+    def _remove_live(self, entry: Entry) -> None:
         last = self.live.pop()
         if last is not entry:
             self.live[entry.position] = last

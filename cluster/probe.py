@@ -54,7 +54,7 @@ class Prober:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self.judge: MemberStateMachine
+        self.membership: MemberStateMachine
         # At random, so that answers recorded before a restart, when replay windows are forgotten, match nothing.
         self._sequence = core.rng.getrandbits(31)
         self._probes: dict[int, _Probe] = {}
@@ -103,8 +103,8 @@ class Prober:
     def check_soon(self, entry: Entry) -> None:
         """Perhaps probe a member accused by others, so that some but not all confirm or refute at once."""
         core = self._core
-        wanted = core.config.confirm_probes
-        if wanted and core.rng.random() * len(core.table.live) < wanted:
+        confirmers = core.config.confirm_probes
+        if confirmers and core.rng.random() * len(core.table.live) < confirmers:
             core.timers.at(core.now_s + core.rng.random() * CONFIRM_SPREAD_S, self._check, entry, entry.suspicion)
 
     def _check(self, entry: Entry, suspicion: object) -> None:
@@ -123,7 +123,9 @@ class Prober:
         probe = self._probes[sequence] = self._probed[entry.name] = _Probe(entry, sequence)
         core.counters.probes += 1
         factor = core.health.factor
-        probe.timer = core.timers.at(core.now_s + core.config.probe_timeout_s * factor, self._late, probe, factor)
+        probe.timer = core.timers.at(
+            core.now_s + core.config.probe_timeout_s * factor, self._on_direct_timeout, probe, factor
+        )
         self._ping(entry, sequence)
 
     def _ping(self, entry: Entry, sequence: int) -> None:
@@ -141,15 +143,15 @@ class Prober:
             parts.append(wire.encode(wire.Down(alive.name, alive.boot_epoch, alive.incarnation, by)))
         core.send(entry.address, parts, entry)
 
-    def _late(self, probe: _Probe, factor: int) -> None:
+    def _on_direct_timeout(self, probe: _Probe, factor: int) -> None:
         core = self._core
         sequence = probe.sequence
         rest_s = (core.config.probe_interval_s - core.config.probe_timeout_s) * factor
-        probe.timer = core.timers.at(core.now_s + rest_s, self._over, probe)
+        probe.timer = core.timers.at(core.now_s + rest_s, self._on_probe_failed, probe)
         if probe.refused:
             return
         core.counters.probe_losses += 1
-        self._ask_others(probe, core.config.indirect_probes)
+        self._probe_indirectly(probe, core.config.indirect_probes)
         if len(self._streams) < STREAM_PROBES_MAX:
             stream_id = self.next_stream_id()
             self._streams[stream_id] = probe
@@ -161,21 +163,21 @@ class Prober:
         self._sequence += 1
         return self._sequence * 2 + 1
 
-    def _ask_others(self, probe: _Probe, count: int) -> None:
+    def _probe_indirectly(self, probe: _Probe, count: int) -> None:
         entry = probe.entry
         request = [wire.encode(wire.PingRequest(probe.sequence, entry.name, *entry.address))]
-        for helper in self._core.table.draw(self._core.rng, count, without=entry.name):
+        for helper in self._core.table.sample(self._core.rng, count, without=entry.name):
             probe.asked += 1
             self._core.send(helper.address, request, helper)
 
-    def _over(self, probe: _Probe) -> None:
+    def _on_probe_failed(self, probe: _Probe) -> None:
         self._finish(probe)
         core = self._core
         missing = probe.asked - probe.nacks
         core.health.change(missing if probe.asked else 1)
         core.counters.probe_failures += 1
         if core.table.get(probe.entry.name) is probe.entry and probe.entry.status <= Status.DOWN:
-            self.judge.accuse(probe.entry, probe.silent or probe.refused)
+            self.membership.accuse(probe.entry, probe.silent or probe.refused)
 
     def _finish(self, probe: _Probe) -> None:
         if probe.timer is not None:
@@ -183,20 +185,20 @@ class Prober:
         self._probes.pop(probe.sequence, None)
         self._probed.pop(probe.entry.name, None)
 
-    def _answered(self, probe: _Probe) -> None:
+    def _on_probe_acked(self, probe: _Probe) -> None:
         self._finish(probe)
         self._core.health.change(-1)
 
     # -- what comes back
 
-    def hear_ping(self, ping: wire.Ping, sender: Entry | None, source: Address) -> bool:
+    def on_ping(self, ping: wire.Ping, sender: Entry | None, source: Address) -> bool:
         """Answer a ping that means this node; return whether it did."""
         if ping.target != self._core.short_id:
             return False
         self._core.send(source, [wire.encode(wire.Ack(ping.sequence))], sender)
         return True
 
-    def hear_ack(self, ack: wire.Ack, sender: Entry | None) -> None:
+    def on_ack(self, ack: wire.Ack, sender: Entry | None) -> None:
         """Finish a probe, or pass the answer on to the node that asked for it."""
         relay = self._relays.pop(ack.sequence, None)
         if relay is not None:
@@ -207,9 +209,9 @@ class Prober:
         if probe is not None:
             if sender is not probe.entry:
                 self._core.counters.acks_by_others += 1
-            self._answered(probe)
+            self._on_probe_acked(probe)
 
-    def hear_nack(self, nack: wire.Nack, sender: Entry | None) -> None:
+    def on_nack(self, nack: wire.Nack, sender: Entry | None) -> None:
         """Count a helper's failure: it proves that this node hears well."""
         probe = self._probes.get(nack.sequence)
         if probe is None:
@@ -219,12 +221,12 @@ class Prober:
             # This node's own route may be broken, but a refusal that another node got shows that the host still
             # answers.
             self._finish(probe)
-            self.judge.still_down(probe.entry)
+            self.membership.confirm_down(probe.entry)
         elif nack.refused and sender is not None and sender.name not in probe.helpers_refused:
             probe.helpers_refused.append(sender.name)
             self._conclude_refusal(probe)
 
-    def hear_request(self, request: wire.PingRequest, sender: Entry | None, source: Address) -> None:
+    def on_ping_request(self, request: wire.PingRequest, sender: Entry | None, source: Address) -> None:
         """Ping a member for another node."""
         core = self._core
         entry = core.table.get(request.name)
@@ -234,16 +236,16 @@ class Prober:
         address = (request.host, request.port)
         relay = self._relays[self._sequence] = _Relay(address, sender, source, request.sequence)
         due_s = core.now_s + core.config.probe_timeout_s * 0.8
-        relay.timer = core.timers.at(due_s, self._relay_late, self._sequence)
+        relay.timer = core.timers.at(due_s, self._on_relay_timeout, self._sequence)
         if address == entry.address:
             self._ping(entry, self._sequence)
         else:
             core.emit(address, [wire.encode(wire.Ping(self._sequence, entry.short_id, 0))], None)
 
-    def _relay_late(self, sequence: int) -> None:
-        self._answer_relay(sequence, refused=False)
+    def _on_relay_timeout(self, sequence: int) -> None:
+        self._nack_relay(sequence, refused=False)
 
-    def _answer_relay(self, sequence: int, *, refused: bool) -> None:
+    def _nack_relay(self, sequence: int, *, refused: bool) -> None:
         relay = self._relays.pop(sequence, None)
         if relay is not None:
             relay.timer.cancel()
@@ -252,11 +254,11 @@ class Prober:
 
     # -- refusals
 
-    def hear_refused(self, address: Address) -> None:
+    def on_refused(self, address: Address) -> None:
         """A packet or connection of ours was refused at this address: the host is there, the agent is not."""
         core = self._core
         for sequence in [number for number, relay in self._relays.items() if relay.address == address]:
-            self._answer_relay(sequence, refused=True)
+            self._nack_relay(sequence, refused=True)
         if not core.config.down_confirmations:
             return
         entry = core.table.by_address(address)
@@ -267,12 +269,12 @@ class Prober:
         if entry.status == Status.DOWN:
             if probe is not None:
                 self._finish(probe)
-            self.judge.still_down(entry)
+            self.membership.confirm_down(entry)
         elif probe is None:
             self.probe(entry)
         elif not probe.refused:
             probe.refused = True
-            self._ask_others(probe, core.config.down_confirmations + 2)
+            self._probe_indirectly(probe, core.config.down_confirmations + 2)
             self._conclude_refusal(probe)
 
     def _conclude_refusal(self, probe: _Probe) -> None:
@@ -281,24 +283,24 @@ class Prober:
         others = sum(entry.status == Status.ALIVE and entry is not probe.entry for entry in core.table.live)
         if probe.refused and len(probe.helpers_refused) >= min(core.config.down_confirmations, others):
             self._finish(probe)
-            self.judge.declare_down(probe.entry, [core.identity.name, *probe.helpers_refused])
+            self.membership.declare_down(probe.entry, [core.identity.name, *probe.helpers_refused])
 
     # -- the stream
 
     def owns_stream(self, stream_id: int) -> bool:
         return stream_id in self._streams
 
-    def stream_answered(self, stream_id: int, ack: wire.Frame) -> None:
+    def on_stream_reply(self, stream_id: int, ack: wire.Frame) -> None:
         """The member answered by stream: alive, though datagrams get lost."""
         probe = self._streams.pop(stream_id)
         if isinstance(ack, wire.Ack) and self._probes.get(ack.sequence) is probe:
             self._core.counters.acks_by_stream += 1
-            self._answered(probe)
+            self._on_probe_acked(probe)
 
-    def stream_failed(self, stream_id: int, reason: str) -> None:
+    def on_stream_failed(self, stream_id: int, reason: str) -> None:
         """The stream brought no answer; how it failed is evidence."""
         probe = self._streams.pop(stream_id)
         if reason == "silent":
             probe.silent = True
         elif reason == "refused" and self._probes.get(probe.sequence) is probe:
-            self.hear_refused(probe.entry.address)
+            self.on_refused(probe.entry.address)

@@ -69,7 +69,7 @@ class StateStore:
             return None
         version = 1 + max((entry.version for entry in owner.entries.values()), default=0)
         entry = Entry(key, version, value)
-        self._check_room(owner, entry)
+        self._check_limits(owner, entry)
         self._put(name, owner, entry)
         return entry
 
@@ -80,13 +80,13 @@ class StateStore:
             owner = self._owners[name] = _Owner(boot_epoch)
         elif owner.boot_epoch > boot_epoch:
             return []
-        news: list[Entry] = []
+        changes: list[Entry] = []
         for entry in entries:
             present = owner.entries.get(entry.key)
             if (present is None or present.version < entry.version) and self._fits(owner, entry):
                 self._put(name, owner, entry)
-                news.append(entry)
-        return news
+                changes.append(entry)
+        return changes
 
     def rebase(self, name: str, boot_epoch: int) -> None:
         """Move the own state to another boot, keeping values and versions."""
@@ -119,7 +119,7 @@ class StateStore:
         return _size(owner.entries) + len(entry.key) + len(entry.value or b"") <= 2 * STATE_BYTES_MAX
 
     @staticmethod
-    def _check_room(owner: _Owner, entry: Entry) -> None:
+    def _check_limits(owner: _Owner, entry: Entry) -> None:
         after = {**owner.entries, entry.key: entry}
         if len(after) > STATE_KEYS_MAX:
             raise InvalidState(

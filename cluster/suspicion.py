@@ -12,7 +12,7 @@ import math
 from cluster.config import GossipConfig
 
 
-def shortest_s(config: GossipConfig, members: int, silent: bool) -> float:
+def min_timeout_s(config: GossipConfig, members: int, silent: bool) -> float:
     """Return the time-out that confirmations can bring a suspicion down to, in seconds."""
     base = config.suspicion_min_s + config.suspicion_per_decade_s * max(0.0, math.log10(max(1, members)) - 1)
     return base * config.silent_factor if silent else base
@@ -23,11 +23,11 @@ def timeout_s(config: GossipConfig, members: int, confirmations: int, silent: bo
 
     `members` counts the live ones. Two nodes can't confirm for each other, so then the shortest time holds at once.
     """
-    shortest = shortest_s(config, members, silent)
+    shortest = min_timeout_s(config, members, silent)
     needed = min(config.suspicion_confirmations, members - 2)
     if needed < 1:
         return shortest
-    longest = shortest_s(config, members, silent=False) * max(
+    longest = min_timeout_s(config, members, silent=False) * max(
         config.suspicion_max_factor, config.silent_factor if silent else 1.0
     )
     share = math.log(confirmations + 1) / math.log(needed + 1)
@@ -50,12 +50,12 @@ class Suspicion:
         """How many have confirmed the first accuser."""
         return len(self.accusers) - 1
 
-    def confirm(self, by: str, silent: bool, enough: int) -> bool:
+    def confirm(self, by: str, silent: bool, confirmations_max: int) -> bool:
         """Count another accuser; return whether that tells anything new."""
-        news = silent and not self.silent
+        is_new = silent and not self.silent
         self.silent = self.silent or silent
-        if by in self.accusers or self.confirmations >= enough:
-            return news
+        if by in self.accusers or self.confirmations >= confirmations_max:
+            return is_new
         self.accusers.append(by)
         return True
 
@@ -63,8 +63,8 @@ class Suspicion:
 class LocalHealth:
     """Lifeguard's score: 0 is healthy; every step stretches this node's probe interval and time-outs by one unit."""
 
-    def __init__(self, worst: int) -> None:
-        self._worst = worst
+    def __init__(self, score_max: int) -> None:
+        self._score_max = score_max
         self.score = 0
 
     @property
@@ -74,4 +74,4 @@ class LocalHealth:
 
     def change(self, steps: int) -> None:
         """Move the score by some steps, down for answers in time, up for signs of own trouble."""
-        self.score = min(max(self.score + steps, 0), self._worst)
+        self.score = min(max(self.score + steps, 0), self._score_max)

@@ -14,7 +14,7 @@ from scheduler.home.explain import Explanation, explain
 from scheduler.home.home import Home
 from scheduler.model.config import SchedulerConfig
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.diagnosis import NOBODY, Diagnoses
+from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
 from scheduler.placement.score import POLICIES
 from scheduler.queue.leader import QueueLeader
 from scheduler.queue.releases import ReleaseEstimates
@@ -36,28 +36,32 @@ class Components:
     def __init__(self, config: SchedulerConfig, node: str, number: int, boot_epoch: int) -> None:
         self.node, self.config, self.timers = node, config, Timers()
         self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
-        self.diagnoses, self.releases = Diagnoses(self.view), ReleaseEstimates(self.view)
+        self.diagnoses, self.releases = DiagnosisCache(self.view), ReleaseEstimates(self.view)
         self.job_policy = JobPolicy(config, ClusterSettings(), WallClock())
         self.clock = self.job_policy.wall
         shared = Shared(config, self.view, self.timers, number, boot_epoch, self.job_policy)
         self.settings = SettingsReplicator(shared)
         self.home, self.leader, self.executor = Home(shared), QueueLeader(shared, self.releases), Executor(shared)
         home = self.home
-        jobs = HomeJobs(home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.absence)
+        jobs = HomeJobs(
+            home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable
+        )
         self.sites = SiteController(shared, jobs)
         self.services = ServiceController(shared, jobs, self.executor)
-        self.service_requests = ServiceRequests(shared, self.services, self.home.intake.checked)
+        self.service_requests = ServiceRequests(shared, self.services, self.home.intake.validate_submission)
         self.schedules = ScheduleController(shared, jobs, self.executor)
-        self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.checked)
+        self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)
         self.home.requeues.replaced = self.sites.on_evict
-        self.executor.reporter.leader_updates.on_own_member_ended = self.leader.on_gang_member_ended
+        self.executor.reporter.leader_updates.on_local_member_ended = self.leader.on_gang_member_ended
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Say why a job of this home waits, or where and why it runs; raises UnknownJob."""
-        job, leader, rules = self.home.job(job_id), self.leader, self.job_policy
+        job, leader, policy = self.home.job(job_id), self.leader, self.job_policy
         position = job.queue_status.position
         waiting = max(self.home.queue_client.waiting, position + 1)  # a job's status comes only when its place changes
         if leader.leading:
             position, waiting = leader.position(job_id), leader.waitlist.waiting
-        kept = rules.kept_nodes(job.spec, min(now, rules.wall.now)) if job.waiting else NOBODY
-        return explain(job, self.diagnoses, position, waiting, now, self.home.absence, rules.settings, kept)
+        reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES
+        return explain(
+            job, self.diagnoses, position, waiting, now, self.home.describe_unavailable, policy.settings, reserved
+        )

@@ -20,9 +20,9 @@ from scheduler.placement.fit import first_unmet
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 
-TURNS_MAX = 20
+BOUNDARIES_MAX = 20
 """How many beginnings and ends of reservations a forecast looks ahead: each costs a look at all nodes."""
-AFTER_TURN_S = 0.001
+BOUNDARY_MARGIN_S = 0.001
 """Past the rounding between the wall clock and the monotonic one."""
 
 
@@ -43,18 +43,20 @@ def start_in_s(
 ) -> float | None:
     """Return in how many seconds a job could start: now, or when a reservation has begun or ended. None for never."""
     from_s = now
-    for _ in range(TURNS_MAX):
+    for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
-            room_s = _room_s(spec, job_policy.constraints(spec, from_s), view, releases)
-            if room_s < inf:
-                return max(from_s, room_s) - now
-        from_s = job_policy.reservations(from_s)[1] + AFTER_TURN_S
+            free_s = _earliest_capacity_s(spec, job_policy.constraints(spec, from_s), view, releases)
+            if free_s < inf:
+                return max(from_s, free_s) - now
+        from_s = job_policy.reservations(from_s)[1] + BOUNDARY_MARGIN_S
         if from_s == inf:
             break
     return None
 
 
-def _room_s(spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates) -> float:
+def _earliest_capacity_s(
+    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates
+) -> float:
     """Return when enough nodes should have room for a task, or for a gang."""
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     times = sorted(
@@ -66,7 +68,7 @@ def _room_s(spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterVie
     return times[needed - 1] if len(times) >= needed else inf
 
 
-def without_other_place(
+def find_stranded(
     services: Iterable[Allocation], view: ClusterView, job_policy: JobPolicy, now: float
 ) -> list[Allocation]:
     """Return those of this node's tasks of services for which no other node has room now, if all have to leave."""

@@ -14,25 +14,25 @@ from scheduler.views import JobSummary, TaskView
 
 
 def held_jobs(
-    held: Iterable[LocalAllocation], node: str, homes: Collection[str], wanted: JobFilter
+    held: Iterable[LocalAllocation], node: str, homes: Collection[str], job_filter: JobFilter
 ) -> Iterator[JobSummary]:
     by_job: defaultdict[int, list[LocalAllocation]] = defaultdict(list)
     for each in held:
-        if each.allocation.home in homes and _is_wanted(each.allocation, wanted):
+        if each.allocation.home in homes and _matches(each.allocation, job_filter):
             by_job[each.allocation.id.job].append(each)
     for job, tasks in sorted(by_job.items()):
-        summary = _job(job, tasks, node, wanted.tasks)
-        if not wanted.states or summary.state in wanted.states:
+        summary = _summarize_job(job, tasks, node, job_filter.tasks)
+        if not job_filter.states or summary.state in job_filter.states:
             yield summary
 
 
-def _is_wanted(allocation: Allocation, wanted: JobFilter) -> bool:
+def _matches(allocation: Allocation, job_filter: JobFilter) -> bool:
     spec = allocation.spec
     return (
-        wanted.owner in (None, allocation.owner)
-        and wanted.name in (None, spec.name)
-        and (not wanted.service or (spec.service is not None and spec.service.name == wanted.service))
-        and (not wanted.ids or not wanted.ids.isdisjoint(_ids(allocation)))
+        job_filter.owner in (None, allocation.owner)
+        and job_filter.name in (None, spec.name)
+        and (not job_filter.service or (spec.service is not None and spec.service.name == job_filter.service))
+        and (not job_filter.ids or not job_filter.ids.isdisjoint(_ids(allocation)))
     )
 
 
@@ -44,9 +44,9 @@ def _ids(allocation: Allocation) -> tuple[int, ...]:
     return id_.job, element_id(id_.job, array.indices().index(id_.index), len(array))
 
 
-def _job(job: int, tasks: Sequence[LocalAllocation], node: str, shown: ShownTasks) -> JobSummary:
+def _summarize_job(job: int, tasks: Sequence[LocalAllocation], node: str, shown: ShownTasks) -> JobSummary:
     allocation = tasks[0].allocation
-    views = tuple(_task(each, node) for each in tasks)
+    views = tuple(_task_view(each, node) for each in tasks)
     counts = Counter(each.state for each in views)
     started = [each.started_unix_s for each in views if each.started_unix_s]
     return JobSummary(
@@ -64,7 +64,7 @@ def _job(job: int, tasks: Sequence[LocalAllocation], node: str, shown: ShownTask
     )
 
 
-def _task(held: LocalAllocation, node: str) -> TaskView:
+def _task_view(held: LocalAllocation, node: str) -> TaskView:
     """Return a task; one that has ended counts as running until its home says what comes of it."""
     id_, result = held.allocation.id, held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING

@@ -17,7 +17,7 @@ from scheduler.model.job import State
 
 TASKS_LISTED_MAX = 10_000
 """How many tasks of one job a list shows."""
-LOOKS_AT_ONCE = 200
+SCAN_BATCH_SIZE = 200
 
 
 class ShownTasks(enum.StrEnum):
@@ -47,7 +47,7 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     limit: int | None = None
     tasks: ShownTasks = ShownTasks.NONE
 
-    def wants(self, job: Job) -> bool:
+    def matches(self, job: Job) -> bool:
         """Whether the list has this job; the cheapest questions come first."""
         record = job.record
         return (
@@ -63,8 +63,8 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     def _follows(self, submitted_unix_s: float, job_id: int) -> bool:
         if self.after is None:
             return True
-        place = (submitted_unix_s, job_id)
-        return place < self.after if self.newest_first else place > self.after
+        position = (submitted_unix_s, job_id)
+        return position < self.after if self.newest_first else position > self.after
 
 
 def _last_seen(job: Job) -> float:
@@ -75,26 +75,28 @@ def _last_seen(job: Job) -> float:
 EVERY_JOB = JobFilter()
 
 
-def select(jobs: JobTable, wanted: JobFilter) -> Iterator[Job]:
+def select(jobs: JobTable, job_filter: JobFilter) -> Iterator[Job]:
     """Yield the wanted jobs of a home, whose own order is that of their submission."""
-    return chain.from_iterable(select_by_parts(jobs, wanted))
+    return chain.from_iterable(select_in_batches(jobs, job_filter))
 
 
-def select_by_parts(jobs: JobTable, wanted: JobFilter) -> Iterator[list[Job]]:
+def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Job]]:
     """Yield the same, each list after a look at a few jobs more: there may be 100,000, and others want their turn."""
-    if wanted.ids:
-        named = filter(None, map(jobs.named, wanted.ids))
+    if job_filter.ids:
+        named = filter(None, map(jobs.resolve, job_filter.ids))
         candidates = sorted(
-            {job.id: job for job, _ in named}.values(), key=lambda job: job.id, reverse=wanted.newest_first
+            {job.id: job for job, _ in named}.values(), key=lambda job: job.id, reverse=job_filter.newest_first
         )
     else:
         candidates = list(jobs.values())
-        if wanted.newest_first:
+        if job_filter.newest_first:
             candidates.reverse()
-    left = len(candidates) if wanted.limit is None else wanted.limit
-    for first in range(0, len(candidates), LOOKS_AT_ONCE):
-        if left <= 0:
+    remaining = len(candidates) if job_filter.limit is None else job_filter.limit
+    for first in range(0, len(candidates), SCAN_BATCH_SIZE):
+        if remaining <= 0:
             return
-        part = list(islice((job for job in candidates[first : first + LOOKS_AT_ONCE] if wanted.wants(job)), left))
-        left -= len(part)
-        yield part
+        batch = list(
+            islice((job for job in candidates[first : first + SCAN_BATCH_SIZE] if job_filter.matches(job)), remaining)
+        )
+        remaining -= len(batch)
+        yield batch

@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from scheduler.components import Components
 from scheduler.executor.learning import TaskNeed
-from scheduler.executor.orphans import BEGAN_ANEW
-from scheduler.forecast import Forecast, start_in_s, without_other_place
+from scheduler.executor.orphans import ORPHANED_REASON
+from scheduler.forecast import Forecast, find_stranded, start_in_s
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
-from scheduler.home.explain import explain, obstacles
+from scheduler.home.explain import explain, unschedulable_reasons
 from scheduler.home.history import EndedPage, ended_tasks
 from scheduler.home.jobs import Job
 from scheduler.home.usage import JobUsage
-from scheduler.job_list import EVERY_JOB, JobFilter, select, select_by_parts
+from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
@@ -33,7 +33,7 @@ from scheduler.model.validate import validate
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import RESERVED_AS
-from scheduler.settings.quotas import beyond_limits
+from scheduler.settings.quotas import describe_exceeded_quotas
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.views import (
     HeldTask,
@@ -60,12 +60,21 @@ class Queries:
         home, view, sites = parts.home, parts.view, parts.sites
         services, requests = parts.services, parts.service_requests
         self.explain, self.update_status, self.usage = parts.explain, home.updates.status, home.usage.rows
-        self.has_taken, self.home_of = home.intake.idempotency_keys.has, home.known_homes.name_of
-        self.site, self.site_spec, self.keeps, self.kept_sites = sites.view, sites.site, sites.has, sites.kept_sites
-        self.keepers, self.claims = view.living_nodes, view.claims
-        self.service, self.services, self.service_keeper = requests.view, requests.views, services.definitions.keeper_of
-        self.service_names_meant, self.service_to_deploy = requests.names_meant, requests.name_to_deploy
-        self.keeps_services, self.guarded = services.definitions.can_keep, parts.executor.memory_guard.guarded
+        self.has_submission, self.home_of = home.intake.idempotency_keys.has, home.known_homes.name_of
+        self.site, self.site_spec, self.controls_site, self.site_claims = (
+            sites.view,
+            sites.site,
+            sites.has,
+            sites.site_summaries,
+        )
+        self.controller_nodes, self.claims = view.alive_nodes, view.claims
+        self.service, self.services, self.service_keeper = (
+            requests.view,
+            requests.views,
+            services.definitions.controller_of,
+        )
+        self.matching_service_names, self.service_to_deploy = requests.matching_names, requests.name_to_deploy
+        self.can_control_services, self.guarded = services.definitions.can_control, parts.executor.memory_guard.guarded
 
     def job(
         self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
@@ -80,7 +89,7 @@ class Queries:
 
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the job and the index of the array's element with this id; None if the id is not an element's own."""
-        named = self.parts.home.jobs.named(id_)
+        named = self.parts.home.jobs.resolve(id_)
         return None if named is None or named[1] is None else (named[0].id, named[1])
 
     def script(self, job_id: int) -> str:
@@ -88,35 +97,39 @@ class Queries:
         script = self.parts.home.job(job_id).spec.script
         return script.text if script is not None else ""
 
-    def jobs(self, wanted: JobFilter = EVERY_JOB) -> list[JobSummary]:
+    def jobs(self, job_filter: JobFilter = EVERY_JOB) -> list[JobSummary]:
         """Return a line on each job of this home that is wanted, oldest first unless it says otherwise."""
-        return list(self._summaries(select(self.parts.home.jobs, wanted), wanted))
+        return list(self._summaries(select(self.parts.home.jobs, job_filter), job_filter))
 
-    def jobs_by_parts(self, wanted: JobFilter) -> Iterator[list[JobSummary]]:
+    def jobs_in_batches(self, job_filter: JobFilter) -> Iterator[list[JobSummary]]:
         """Yield the same in lists, each at the cost of a few looks; jobs may come and go between them."""
-        for part in select_by_parts(self.parts.home.jobs, wanted):
-            yield list(self._summaries(part, wanted))
+        for batch in select_in_batches(self.parts.home.jobs, job_filter):
+            yield list(self._summaries(batch, job_filter))
 
-    def _summaries(self, jobs: Iterable[Job], wanted: JobFilter) -> Iterator[JobSummary]:
+    def _summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
         """Yield a line on each. Jobs that only others' reservations keep from starting wait for these, not for room."""
         policy, diagnoses = self.parts.job_policy, self.parts.diagnoses
         now = policy.wall.now
-        kept_out: dict[object, bool] = {}  # a look at all nodes serves all jobs that ask for the same
+        blocked_by_reservation: dict[object, bool] = {}  # a look at all nodes serves all jobs that ask for the same
         for job in jobs:
-            line, spec = job_summary(job, self.parts.node, wanted.tasks), job.spec
-            if line.waits_for in ("resources", "priority") and (names := policy.reservations_in_way(spec, now)):
+            summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
+            if summary.waits_for in ("resources", "priority") and (names := policy.conflicting_reservations(spec, now)):
                 key = (names, spec.request, requirements(spec), spec.gang)
-                if key not in kept_out:
-                    kept = policy.kept_nodes(spec, now)
-                    kept_out[key] = bool(obstacles(job, diagnoses, kept)) and not obstacles(job, diagnoses)
-                if kept_out[key]:
-                    line = replace(line, waits_for="reservation", why=f"its nodes are {RESERVED_AS} {', '.join(names)}")
-            yield line
+                if key not in blocked_by_reservation:
+                    reserved = policy.reserved_nodes(spec, now)
+                    blocked_by_reservation[key] = bool(
+                        unschedulable_reasons(job, diagnoses, reserved)
+                    ) and not unschedulable_reasons(job, diagnoses)
+                if blocked_by_reservation[key]:
+                    summary = replace(
+                        summary, waits_for="reservation", why=f"its nodes are {RESERVED_AS} {', '.join(names)}"
+                    )
+            yield summary
 
     def sites(self, now: float) -> list[SiteView]:
         return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys()]
 
-    def sites_answering(self, host: str, now: float) -> list[SiteView]:
+    def sites_for_host(self, host: str, now: float) -> list[SiteView]:
         return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys_for_host(host)]
 
     def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
@@ -132,9 +145,9 @@ class Queries:
     def published_ports(self) -> set[tuple[str, int]]:
         """Return the ports of all nodes that services have, or had until their last instance is gone."""
         specs = (each.spec_of(each.version) for each in self.parts.services.definitions.all())
-        wanted = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
+        declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
         instances = (each for served in (self.served() or {}).values() for _, each in served)
-        return wanted | {(port.protocol, port.port) for each in instances for port in each.ports}
+        return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
 
     def services_named(self, name: str) -> list[tuple[str, list[tuple[str, Instance]]]] | None:
         """Return all services of a name: the owner, and the instances that requests go to, with their nodes.
@@ -146,7 +159,7 @@ class Queries:
         named = (each for each in self.parts.services.definitions.all() if each.name == name)
         return [(each.owner, self.parts.services.serving(each.key)) for each in named]
 
-    def service_asked_by(self, container: str, name: str) -> str:
+    def resolve_service_name(self, container: str, name: str) -> str:
         """Return what service of its owner a name means to a container that runs here, "" for none."""
         local = self.parts.executor.allocations().get(AllocationId.parse(container))
         requests = self.parts.service_requests
@@ -154,9 +167,9 @@ class Queries:
             return name
         owner, project = local.allocation.owner, project_of(local.allocation.spec)
         if project:
-            return requests.name_inside(owner, name, project)
-        meant = requests.names_meant(owner, name)
-        return meant[0] if len(meant) == 1 else name
+            return requests.resolve_in_project(owner, name, project)
+        candidates = requests.matching_names(owner, name)
+        return candidates[0] if len(candidates) == 1 else name
 
     def job_state(self, job_id: int) -> State:
         """Return a job's state, at the cost of one look; raises UnknownJob."""
@@ -214,27 +227,28 @@ class Queries:
         """Return what this node holds and has not seen end: after a restart, the shell makes it so."""
         return [held.allocation for held in self.parts.executor.allocations().values() if held.result is None]
 
-    def without_other_place(self, now: float) -> list[Allocation]:
+    def stranded_services(self, now: float) -> list[Allocation]:
         """Return the tasks of services here that would wait if they had to leave, for want of room elsewhere."""
         live = (each.allocation for each in self.parts.executor.allocations().values() if each.live)
         services = [each for each in live if each.spec.kind is JobKind.SERVICE]
-        return without_other_place(services, self.parts.view, self.parts.job_policy, now)
+        return find_stranded(services, self.parts.view, self.parts.job_policy, now)
 
     def held_tasks(self) -> list[HeldTask]:
         """Return what this node runs, and what ended here and is kept for its home, by job."""
         held = sorted(self.parts.executor.allocations().items())
-        absence_of, orphans = self.parts.home.known_homes.absence_of, self.parts.executor.orphans
+        absence_of, orphans = self.parts.home.known_homes.describe_home, self.parts.executor.orphans
         return [
             held_task(
-                each, f"{each.allocation.home} {BEGAN_ANEW}" if id_ in orphans else absence_of(each.allocation.home)
+                each,
+                f"{each.allocation.home} {ORPHANED_REASON}" if id_ in orphans else absence_of(each.allocation.home),
             )
             for id_, each in held
         ]
 
-    def held_jobs(self, homes: Collection[str], wanted: JobFilter) -> list[JobSummary]:
+    def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> list[JobSummary]:
         """Return the jobs of other homes that have tasks here, as far as this node knows them."""
         held = self.parts.executor.allocations().values()
-        return list(held_jobs(held, self.parts.node, homes, wanted))
+        return list(held_jobs(held, self.parts.node, homes, job_filter))
 
     def needs(self) -> list[TaskNeed]:
         executor = self.parts.executor
@@ -254,12 +268,12 @@ class Queries:
         constraints = self.parts.job_policy.constraints(spec, now)
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
-        places = {}
+        placements = {}
         if not job.pending_reasons and not waiting and spec.gang is None:
-            places = self.parts.view.place(spec.request, constraints, job.placeable, self._seed)
+            placements = self.parts.view.place(spec.request, constraints, job.placeable, self._seed)
         in_s = start_in_s(spec, self.parts.job_policy, self.parts.view, self.parts.releases, now)
         return Forecast(
-            places,
+            placements,
             in_s,
             waiting,
             explain(
@@ -268,30 +282,34 @@ class Queries:
                 -1,
                 waiting,
                 settings=self.parts.settings.settings,
-                kept=self.parts.job_policy.kept_nodes(spec, now),
+                reserved=self.parts.job_policy.reserved_nodes(spec, now),
             ),
         )
 
-    def could_take(self, owner: str, spec: JobSpec, now: float) -> list[str]:
+    def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
         """Return the nodes that could take a task of this job, were they empty; InvalidSpec as `forecast`."""
         spec, view = self.validate_for(owner, spec, self.parts.clock.unix_s(now)), self.parts.view
         constraints = requirements(spec)
-        return [node.name for node in view.nodes() if view.could_take(node.name, spec.request, constraints)]
+        return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
 
     def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
         """Return what runs tasks on the nodes that could take one of this job; all nodes' where these are alike."""
-        of_all = self.parts.view.values(RUNTIME, Resources(), ())
-        return of_all if len(of_all) < 2 else self.parts.view.values(RUNTIME, spec.request, requirements(spec))
+        all_runtimes = self.parts.view.label_values(RUNTIME, Resources(), ())
+        return (
+            all_runtimes
+            if len(all_runtimes) < 2
+            else self.parts.view.label_values(RUNTIME, spec.request, requirements(spec))
+        )
 
     def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
         """Return why a job would wait however little else ran; nothing of one that can't be taken of this owner."""
-        absent = ((each, self.parts.home.eligibility.absence(each)) for each in spec.queueing.after)
-        warnings = [self._absent(each, why) for each, why in absent if why]
-        limits = beyond_limits(self.parts.settings.settings, owner, spec)
+        absent = ((each, self.parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
+        warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
+        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, spec)
         warnings += [JobWarning(each, WarningCode.BEYOND_LIMIT) for each in limits]
         plain = spec.gang is None and next(self.parts.settings.settings.of_kind(Partition), None) is None
-        kept = self.parts.job_policy.kept_nodes(spec, now)
-        if plain and not kept and self.parts.view.is_feasible(spec.request, requirements(spec)):
+        reserved = self.parts.job_policy.reserved_nodes(spec, now)
+        if plain and not reserved and self.parts.view.is_feasible(spec.request, requirements(spec)):
             return warnings  # so nearly all end here, at no cost
         unix_s = self.parts.clock.unix_s(now)
         try:
@@ -299,18 +317,18 @@ class Queries:
         except InvalidSpec:
             return []
         job = Job(JobRecord(0, owner, spec, unix_s), now)
-        if causes := obstacles(job, self.parts.diagnoses):
+        if causes := unschedulable_reasons(job, self.parts.diagnoses):
             warnings.append(
                 JobWarning(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
             )
-        elif kept and (causes := obstacles(job, self.parts.diagnoses, kept)):
+        elif reserved and (causes := unschedulable_reasons(job, self.parts.diagnoses, reserved)):
             warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
 
-    def _absent(self, dependency: Dependency, why: str) -> JobWarning:
+    def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> JobWarning:
         known = self.home_of(home_number(dependency.job))
         code = WarningCode.HOME_AWAY if known else WarningCode.NEVER_MET
-        return JobWarning(f"{format_dependency(dependency)}: {why}", code)
+        return JobWarning(f"{format_dependency(dependency)}: {reason}", code)
 
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the job as it would be queued; raises InvalidSpec unless it could be taken of this owner."""

@@ -26,9 +26,9 @@ from scheduler.model.gossip import (
     LABELS_KEY,
     LOAD_KEY,
     REPORT_KEY,
-    FurtherLabels,
-    Leads,
+    LeaderStatus,
     Load,
+    OverflowLabels,
     decode_gossip,
     with_labels,
     with_load,
@@ -80,9 +80,9 @@ class Scheduler(Queries):
         fx.answer = self._events[type(event)](fx, event)
         mark = timers.mark
         while (key := timers.pop_due(now, mark)) is not None:
-            fx.only_heard = False
-            timers.ring(fx, key)
-        if fx.only_heard and self.parts.leader.at_rest:
+            fx.report_only = False
+            timers.fire(fx, key)
+        if fx.report_only and self.parts.leader.is_idle:
             # Most of what a large cluster's nodes hear: no part has anything to do about it before it is asked.
             return fx.outcome()
         return self._finish(fx)
@@ -121,7 +121,7 @@ class Scheduler(Queries):
         return {
             events.Timer: lambda _fx, _: None,
             events.MessagesReceived: self._on_messages,
-            events.GossipReceived: self._gossip,
+            events.GossipReceived: self._on_gossip,
             events.SubmitJob: home.intake.on_submit_job,
             events.SubmitJobs: lambda fx, event: home.intake.on_submit_jobs(fx, event.jobs),
             events.CancelJob: home.on_cancel_job,
@@ -132,7 +132,7 @@ class Scheduler(Queries):
             events.WithdrawJobs: home.on_withdraw_jobs,
             events.HomeHeldUntil: lambda _, event: home.leases.hold_home_until(event.until_s),
             events.BeginTimeline: self._begin_timeline,
-            events.ContainerEvents: self._containers,
+            events.ContainerEvents: self._on_container_events,
             events.ContainerStarted: node.on_started,
             events.ContainerCondition: node.on_condition,
             events.ContainerEnded: node.on_ended,
@@ -145,23 +145,23 @@ class Scheduler(Queries):
             events.DiskMeasured: node.disk_guard.on_measured,
             events.SetAccepting: node.drain_state.on_accepting,
             events.Drain: node.drain_state.on_drain,
-            events.EndOrphans: node.on_end_orphans,
+            events.StopOrphans: node.on_stop_orphans,
             events.SetSetting: self.parts.settings.on_set,
             events.VolumesMoved: lambda _, event: self.parts.job_policy.volumes.update(event.nodes),
             events.SuspensionsChanged: self._suspensions_changed,
-            events.MemberUp: self._member,
-            events.MemberDown: self._member,
-            events.MemberFailed: self._member,
-            events.MemberLeft: self._member,
+            events.MemberUp: self._on_member_event,
+            events.MemberDown: self._on_member_event,
+            events.MemberFailed: self._on_member_event,
+            events.MemberLeft: self._on_member_event,
             events.MemberForgotten: lambda fx, event: self._forget(fx, event.node),
-            events.EnsureSite: sites.on_wanted,
+            events.EnsureSite: sites.on_ensure,
             events.SiteUsed: sites.on_used,
             events.SiteReady: sites.on_ready,
             events.SiteUnready: sites.on_unready,
-            events.SleepSite: lambda fx, event: sites.on_slept(fx, event.key),
+            events.SleepSite: lambda fx, event: sites.on_sleep(fx, event.key),
             events.RestartSite: sites.on_restart,
             events.RemoveSite: lambda fx, event: sites.on_drop(fx, event.key, moved=event.moved),
-            events.SitesKeptElsewhere: sites.on_elsewhere,
+            events.RemoteSitesReported: sites.on_peer_sites,
             events.SiteTaskFrozen: lambda fx, event: sites.on_frozen(fx, event.key, event.job, event.worked, event.use),
             events.SiteTaskThawed: lambda fx, event: sites.on_thawed(fx, event.key, event.job),
             events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
@@ -171,10 +171,10 @@ class Scheduler(Queries):
             events.PinServiceAddress: services.on_pin_address,
             events.RemoveService: services.on_remove,
             events.SetSchedule: self.parts.schedule_requests.on_set,
-            events.SteerSchedule: self.parts.schedule_requests.on_steer,
+            events.ControlSchedule: self.parts.schedule_requests.on_control,
         }
 
-    def _containers(self, fx: Effects, event: events.ContainerEvents) -> None:
+    def _on_container_events(self, fx: Effects, event: events.ContainerEvents) -> None:
         for each in event.events:
             self._events[type(each)](fx, each)
 
@@ -188,55 +188,57 @@ class Scheduler(Queries):
             parts.schedules.on_suspensions(fx, changed)
             parts.home.on_suspensions(fx)
 
-    def _member(
+    def _on_member_event(
         self, fx: Effects, event: events.MemberUp | events.MemberDown | events.MemberFailed | events.MemberLeft
     ) -> None:
         if event.node == self.node:
             return
         if isinstance(event, events.MemberUp):
             self.parts.view.set_membership(event.node, Membership.ALIVE, event.number)
-            self._timelines(fx, event.node, event.timelines, event.boot_epoch)
+            self._update_timelines(fx, event.node, event.timelines, event.boot_epoch)
             self.parts.leader.on_home_up(fx, event.node)
             self.parts.home.on_up(fx, event.node)
             self.parts.executor.on_up(fx, event.node)
             self.parts.services.on_up(event.node, event.boot_epoch)
             self.parts.schedules.definitions.on_up(event.node, event.boot_epoch)
         else:
-            self._away(fx, event)
+            self._on_member_unreachable(fx, event)
         self.parts.home.on_home_changed(fx, event.node)
         self.parts.leader.on_members(fx)
         self.parts.sites.on_members(fx)
         self.parts.services.on_member(fx, event.node)
         self.parts.schedules.definitions.on_member(fx, event.node)
         if not isinstance(event, events.MemberUp):
-            self.parts.sites.on_door_gone(event.node)
+            self.parts.sites.on_gateway_unreachable(event.node)
 
     def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
         self.parts.home.on_begin_timeline(fx, event)
         boot_epoch = self.parts.executor.reporter.boot_epoch
-        self._timelines(fx, self.node, self.parts.home.job_ids.timelines, boot_epoch)
+        self._update_timelines(fx, self.node, self.parts.home.job_ids.timelines, boot_epoch)
         if event.first > 1:
             self.parts.schedules.on_older_ledger(fx)
 
-    def _timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
+    def _update_timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
         if self.parts.view.set_timelines(home, timelines, boot_epoch):
             self.parts.executor.on_timelines(fx, home)
 
-    def _away(self, fx: Effects, event: events.MemberDown | events.MemberFailed | events.MemberLeft) -> None:
+    def _on_member_unreachable(
+        self, fx: Effects, event: events.MemberDown | events.MemberFailed | events.MemberLeft
+    ) -> None:
         match event:
             case events.MemberDown():
                 self.parts.view.set_membership(event.node, Membership.DOWN)
                 self.parts.home.on_down(fx, event.node)
             case events.MemberFailed():
                 self.parts.view.set_membership(event.node, Membership.FAILED)
-                self.parts.home.on_node_away(fx, event.node, self.parts.config.lost_grace_s)
+                self.parts.home.on_node_unreachable(fx, event.node, self.parts.config.lost_grace_s)
             case events.MemberLeft():
                 failed = self.parts.view.membership(event.node) is Membership.FAILED
                 self.parts.view.set_membership(event.node, Membership.LEFT)
                 if not failed:  # a host that was lost and is removed doesn't have its tasks wait anew
-                    self.parts.home.on_node_away(fx, event.node, self.parts.config.left_grace_s)
-        self.parts.leader.on_home_away(fx, event.node)
-        self.parts.executor.on_home_away(fx, event.node)
+                    self.parts.home.on_node_unreachable(fx, event.node, self.parts.config.left_grace_s)
+        self.parts.leader.on_home_unreachable(fx, event.node)
+        self.parts.executor.on_home_unreachable(fx, event.node)
         self.parts.executor.reporter.clock_check.forget(event.node)
 
     def _forget(self, fx: Effects, node: str) -> None:
@@ -251,17 +253,17 @@ class Scheduler(Queries):
             self.parts.releases.forget(node)
 
     def _forget_expected(self, fx: Effects) -> None:
-        for node in self.parts.home.known_homes.never_heard():
+        for node in self.parts.home.known_homes.unseen_nodes():
             self._forget(fx, node)
 
-    def _gossip(self, fx: Effects, event: events.GossipReceived) -> None:
+    def _on_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         if event.key == image_locality.GOSSIP_KEY:
             self.parts.view.update_images(event.node, image_locality.decode(event.value))
             return
         if event.node == self.node:
             return
         if event.key in (REPORT_KEY, LABELS_KEY, LOAD_KEY):
-            self._gossip_of_a_node(fx, event)
+            self._on_node_gossip(fx, event)
         elif event.key == GOSSIP_KEY:
             self.parts.settings.on_gossip(fx, event.node, event.value)
         elif event.key == USE_KEY:
@@ -272,30 +274,30 @@ class Scheduler(Queries):
         elif event.key == SCHEDULES:
             self.parts.schedules.definitions.on_gossip(fx, event.node, event.value)
         elif event.key == "leader":
-            leads = decode_gossip(event.value, Leads)
-            self._on_epoch(fx, leads.epoch)
-            self.parts.home.queue_client.on_leads(event.node, leads)
+            leader_status = decode_gossip(event.value, LeaderStatus)
+            self._on_epoch(fx, leader_status.epoch)
+            self.parts.home.queue_client.on_leader_status(event.node, leader_status)
 
-    def _gossip_of_a_node(self, fx: Effects, event: events.GossipReceived) -> None:
+    def _on_node_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         """What a node says of itself, in up to three parts."""
         node = self.parts.view.get(event.node)
         if event.key == REPORT_KEY:
             report = decode_gossip(event.value, Report)
             if report.node != event.node:
                 raise BadMessage(f"Node {event.node} published a report that belongs to node {report.node}.")
-            report = with_labels(report, node.further_labels if node is not None else None)
-            self._gossiped(fx, report)
+            report = with_labels(report, node.overflow_labels if node is not None else None)
+            self._apply_gossiped_report(fx, report)
             self.parts.releases.on_report(fx.now, report, pushed=False)
         elif event.key == LABELS_KEY:
-            self.parts.view.update_labels(event.node, decode_gossip(event.value, FurtherLabels))
+            self.parts.view.update_labels(event.node, decode_gossip(event.value, OverflowLabels))
         elif node is not None and (newer := with_load(node.report, decode_gossip(event.value, Load))) is not None:
-            self._gossiped(fx, newer)
+            self._apply_gossiped_report(fx, newer)
 
-    def _gossiped(self, fx: Effects, report: Report) -> None:
+    def _apply_gossiped_report(self, fx: Effects, report: Report) -> None:
         could_lead = self.parts.view.may_lead(report.node)
         self.parts.view.update_report(report)
-        fx.only_heard = could_lead == self.parts.view.may_lead(report.node)
-        if not fx.only_heard:
+        fx.report_only = could_lead == self.parts.view.may_lead(report.node)
+        if not fx.report_only:
             self.parts.home.on_home_changed(fx, report.node)
         self.parts.executor.reporter.clock_check.on_report(fx.now, report)
 
@@ -304,13 +306,13 @@ class Scheduler(Queries):
     def _on_messages(self, fx: Effects, event: events.MessagesReceived) -> None:
         decoded = [codec.decode(message) for message in (event.message, *event.more)]
         items = decoded[0] if len(decoded) == 1 else _with_newest_report([item for items in decoded for item in items])
-        fx.only_heard = len(items) == 1 and isinstance(items[0], messages.ReportUpdate)
+        fx.report_only = len(items) == 1 and isinstance(items[0], messages.ReportUpdate)
         for item in items:
             self._messages[type(item)](fx, event.sender, item)
 
     def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
         home, leader, node = self.parts.home, self.parts.leader, self.parts.executor
-        answers, services, schedules = home.node_answers, self.parts.services, self.parts.schedules
+        responses, services, schedules = home.node_responses, self.parts.services, self.parts.schedules
         return {
             messages.Admit: self._on_admit,
             messages.Stop: node.on_stop,
@@ -321,18 +323,18 @@ class Scheduler(Queries):
             messages.RangeAck: node.ranges.on_ack,
             messages.RangeStatus: home.ranges.on_status,
             messages.RangeRefused: home.ranges.on_refused,
-            messages.Admitted: answers.on_admitted,
-            messages.Reserved: answers.on_reserved,
-            messages.Refused: answers.on_refused,
-            messages.Started: lambda fx, sender, item: answers.on_started(
+            messages.Admitted: responses.on_admitted,
+            messages.Reserved: responses.on_reserved,
+            messages.Refused: responses.on_refused,
+            messages.Started: lambda fx, sender, item: responses.on_started(
                 fx, sender, item.id, item.reach, item.started_unix_s
             ),
-            messages.ConditionChanged: lambda fx, sender, item: answers.on_condition_changed(
+            messages.ConditionChanged: lambda fx, sender, item: responses.on_condition_changed(
                 fx, sender, item.id, item.condition
             ),
-            messages.Ended: answers.on_ended,
-            messages.Gone: answers.on_gone,
-            messages.AllocationStatus: answers.on_allocation_status,
+            messages.Ended: responses.on_ended,
+            messages.Gone: responses.on_gone,
+            messages.AllocationStatus: responses.on_allocation_status,
             messages.ReportUpdate: self._on_report_update,
             messages.ReportAck: self._on_report_ack,
             messages.PlaceTasks: home.on_place_tasks,
@@ -342,38 +344,38 @@ class Scheduler(Queries):
             messages.PendingJobStatus: home.queue_client.on_pending_job_status,
             messages.SyncRequest: self._on_sync_request,
             messages.WatchJob: home.eligibility.job_watches.on_watch_job,
-            messages.WatchedJobStatus: home.on_other_job,
+            messages.WatchedJobStatus: home.on_dependency_message,
             messages.SettingsSync: self.parts.settings.on_settings_sync,
             messages.QuotaUsage: leader.on_quota_usage,
             messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
             messages.QuotaUsageAck: lambda fx, sender, item: home.quotas.on_quota_usage_ack(
                 sender, item.quota, item.version
             ),
-            messages.SingletonQuery: home.on_other_job,
-            messages.SingletonAnswer: home.on_other_job,
+            messages.SingletonQuery: home.on_dependency_message,
+            messages.SingletonResponse: home.on_dependency_message,
             messages.LeaseRequest: home.on_lease_request,
             messages.Evict: home.requeues.on_evict,
             messages.PreemptTasks: home.requeues.on_preempt_tasks,
             messages.PreemptDeclined: node.preemption.on_preempt_declined,
             messages.Preempt: node.preemption.on_preempt,
-            messages.PreemptAnswer: leader.on_preempt_answer,
+            messages.PreemptResponse: leader.on_preempt_response,
             messages.TasksUpdated: home.updates.on_tasks_updated,
             messages.UpdateTasks: node.updates.on_update_tasks,
             messages.LeaseGrant: node.leases.on_lease_grant,
             messages.PendingJob: leader.on_pending_job,
             messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item.epoch),
-            messages.OrderAnswered: lambda fx, sender, item: leader.on_order_answered(sender, item),
+            messages.DirectiveProcessed: lambda fx, sender, item: leader.on_directive_processed(sender, item),
             messages.GangMemberEnded: lambda fx, sender, item: leader.on_gang_member_ended(fx, item),
-            messages.OrderDeclined: lambda fx, sender, item: leader.on_order_declined(item),
-            messages.ServicesKnown: services.definitions.on_known,
-            messages.ServiceTold: lambda fx, _, item: services.definitions.on_told(fx, item),
-            messages.InstancesHere: services.table.on_here,
-            messages.InstancesHereAck: lambda _, sender, item: node.instances.on_ack(sender, item),
+            messages.DirectiveDeclined: lambda fx, sender, item: leader.on_directive_declined(item),
+            messages.ServiceVersions: services.definitions.on_versions,
+            messages.ServiceUpdate: lambda fx, _, item: services.definitions.on_entry(fx, item),
+            messages.NodeInstances: services.table.on_announcement,
+            messages.NodeInstancesAck: lambda _, sender, item: node.instances.on_ack(sender, item),
             messages.StopInstance: services.on_stop_instance,
-            messages.SchedulesKnown: schedules.definitions.on_known,
-            messages.ScheduleTold: lambda fx, _, item: schedules.definitions.on_told(fx, item),
-            messages.VoteAsked: schedules.on_vote_asked,
-            messages.Voted: lambda _, sender, item: schedules.on_voted(sender, item),
+            messages.ScheduleVersions: schedules.definitions.on_versions,
+            messages.ScheduleUpdate: lambda fx, _, item: schedules.definitions.on_entry(fx, item),
+            messages.VoteRequest: schedules.on_vote_request,
+            messages.VoteResponse: lambda _, sender, item: schedules.on_voted(sender, item),
         }
 
     def _on_admit(self, fx: Effects, sender: str, item: messages.Admit) -> None:
@@ -382,9 +384,9 @@ class Scheduler(Queries):
         self.parts.executor.on_admit(fx, sender, item)
 
     def _on_bind_range(self, fx: Effects, sender: str, item: messages.BindRange) -> None:
-        if item.order.epoch:
-            self._on_epoch(fx, item.order.epoch)
-        self.parts.executor.freezer.give_back_cpu(fx)
+        if item.request.epoch:
+            self._on_epoch(fx, item.request.epoch)
+        self.parts.executor.freezer.return_cpu(fx)
         self.parts.executor.ranges.on_bind(fx, sender, item)
 
     def _on_report_ack(self, fx: Effects, sender: str, item: messages.ReportAck) -> None:

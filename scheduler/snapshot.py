@@ -102,18 +102,18 @@ def copy_node(
     now: float,
 ) -> NodeSnapshot:
     """Return the first page: with what the node holds, says of itself and counted."""
-    held, left_out = _allocations(executor, now)
+    held, omitted = _allocations(executor, now)
     charges = usage.charges_s(now, settings.ranking.half_life_s, partial(charged_account, settings))
-    most = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda each: -each[2])
+    by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda each: -each[2])
     values = sorted((each.name, each.value) for each in settings.entries() if each.value is not None)
     return msgspec.structs.replace(
         page,
         report=executor.reporter.report(),
         rules=Rules(**{name: getattr(config, name) for name in Rules.__struct_fields__}),
         settings=tuple(values),
-        charges=tuple(most[:CHARGES_MAX]),
+        charges=tuple(by_usage[:CHARGES_MAX]),
         held=held,
-        held_left_out=left_out,
+        held_left_out=omitted,
     )
 
 
@@ -129,17 +129,17 @@ def _allocations(executor: Executor, now: float) -> tuple[tuple[AllocationCopy, 
 
 def _copy(job: Job) -> JobCopy:
     record = msgspec.structs.replace(job.record, spec=_without_secrets(job.spec), key="")
-    shown = list(job.live)[:TASKS_PER_PAGE_MAX]
+    included = list(job.live)[:TASKS_PER_PAGE_MAX]
     waiting = [i for i, task in job.unpacked.items() if i not in job.live and phase_of(task) not in FINAL]
-    shown += waiting[: TASKS_PER_PAGE_MAX - len(shown)]
-    left_out = len(job.live) + len(waiting) - len(shown)
+    included += waiting[: TASKS_PER_PAGE_MAX - len(included)]
+    omitted = len(job.live) + len(waiting) - len(included)
     tasks = tuple(
-        (index, msgspec.structs.replace(job.task(index), result=None, previous=())) for index in sorted(shown)
+        (index, msgspec.structs.replace(job.task(index), result=None, previous=())) for index in sorted(included)
     )
-    return JobCopy(record, tasks, tuple(_ended(job.tasks.items())), left_out)
+    return JobCopy(record, tasks, tuple(_finished_ranges(job.tasks.items())), omitted)
 
 
-def _ended(tasks: Iterable[tuple[int, TaskRecord]]) -> list[tuple[str, int, int]]:
+def _finished_ranges(tasks: Iterable[tuple[int, TaskRecord]]) -> list[tuple[str, int, int]]:
     by_state: dict[str, list[int]] = {}
     for index, task in tasks:
         if phase_of(task) in FINAL:

@@ -17,14 +17,14 @@ TOO_DEEP = f"is nested more than {DEPTH_MAX} levels deep, which is the limit"
 NUMBER_LENGTH_MAX = 100
 """The most characters of a number in TOML. Python refuses to convert numbers with thousands of digits."""
 # UTF-32 begins as UTF-16 does, so it goes first.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_PACKED = {
+_ARCHIVE_MAGIC = {
     "gzip": re.compile(rb"\x1f\x8b"),
     "xz": re.compile(rb"\xfd7zXZ\0"),
     "bzip2": re.compile(rb"BZh[1-9](?:1AY&SY|\x17rE8P\x90)"),
@@ -33,64 +33,64 @@ _PACKED = {
     "compress": re.compile(rb"\x1f\x9d"),
     "7-Zip": re.compile(rb"7z\xbc\xaf\x27\x1c"),
 }
-_OTHER_KINDS = {
+_NON_TEXT_MAGIC = {
     "is a spreadsheet; save it as CSV": re.compile(rb"(?s)PK\x03\x04.*(?:Content_Types|opendocument)|\xd0\xcf\x11\xe0"),
     "is a Parquet file; convert it to CSV": re.compile(rb"PAR1"),
     "is a PDF file": re.compile(rb"%PDF"),
     "is a web page; the download may have required a login": re.compile(rb"(?i)\s*<(?:!doctype )?html"),
     "is a Git LFS pointer; run `git lfs pull`": re.compile(rb"version https://git-lfs"),
 }
-_TOML_PLACE = re.compile(r"\(at line (\d+), column (\d+)\)")
+_TOML_POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 # Strings match even if they are not closed, so the scan takes linear time. The parser reports those errors.
 _TOML_LEXEME = r"""(?sx)
     \"\"\"(?:[^"\\]++|\\.|"(?!""))*+"{0,5} | '''(?:[^']++|'(?!''))*+'{0,5} | "(?:[^"\\\n]++|\\.)*+"? | '[^'\n]*+'?
     | \#[^\n]*+ | [\w+-]++ | [][{}.,=\n]"""
 _JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _JSON_OTHERS = bytes(set(range(256)) - set(b'[]{}"'))
-_FIELD_FAULT = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
-_KINDS = {"str": "a string", "int": "an integer", "float": "a number", "bool": "true or false",
+_FIELD_ERROR = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
+_TOML_TYPES = {"str": "a string", "int": "an integer", "float": "a number", "bool": "true or false",
           "array": "a list", "object": "a table", "null": ""}  # fmt: skip
-_WORDS = re.compile(rb"[\s,;|\"']")
+_WORD_SEPARATOR = re.compile(rb"[\s,;|\"']")
 
 
 class BadText(ValueError):
     """Bytes that are no text, or not in an encoding that can be told; says where, and what to do."""
 
 
-def packed_with(begins: bytes) -> str:
+def detect_archive_format(head: bytes) -> str:
     """Return what a file is packed with, "" for nothing known."""
-    if begins[257:262] == b"ustar":
+    if head[257:262] == b"ustar":
         return "tar"
-    return next((name for name, magic in _PACKED.items() if magic.match(begins)), "")
+    return next((name for name, magic in _ARCHIVE_MAGIC.items() if magic.match(head)), "")
 
 
-def why_no_text(begins: bytes) -> str:
+def describe_non_text(head: bytes) -> str:
     """Return what a file is that people mistake for text, and what to do; "" for one that may be text."""
-    kind = next((kind for kind, magic in _OTHER_KINDS.items() if magic.match(begins)), "")
-    packed = packed_with(begins)
-    return kind or (f"is a {packed} archive; extract it first" if packed else "")
+    kind = next((kind for kind, magic in _NON_TEXT_MAGIC.items() if magic.match(head)), "")
+    archive_format = detect_archive_format(head)
+    return kind or (f"is a {archive_format} archive; extract it first" if archive_format else "")
 
 
-def encoding_of(begins: bytes) -> str:
+def detect_encoding(head: bytes) -> str:
     """Return the name of the encoding: UTF-8, unless a mark or the zeros of UTF-16 say otherwise."""
-    marked = next((name for mark, name in _MARKS if begins.startswith(mark)), None)
+    marked = next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None)
     if marked:
         return marked
-    even, odd = begins[::2].count(0), begins[1::2].count(0)
-    if max(even, odd) * 4 > len(begins) and not min(even, odd):
+    even, odd = head[::2].count(0), head[1::2].count(0)
+    if max(even, odd) * 4 > len(head) and not min(even, odd):
         return "utf-16-le" if odd else "utf-16-be"
     return "utf-8"
 
 
 def decode_text(content: bytes) -> str:
     """Return a whole file's text, its lines ended by newlines alone; raises BadText."""
-    if why := why_no_text(content[:SAMPLE_BYTES]):
-        raise BadText(why)
+    if reason := describe_non_text(content[:SAMPLE_BYTES]):
+        raise BadText(reason)
     try:
-        text = content.decode(encoding_of(content[:SAMPLE_BYTES]))
+        text = content.decode(detect_encoding(content[:SAMPLE_BYTES]))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise BadText(f"line {line}: {legacy_word(error)} is not valid UTF-8; save the file as UTF-8") from None
+        raise BadText(f"line {line}: {undecodable_word(error)} is not valid UTF-8; save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -103,9 +103,9 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        place = _TOML_PLACE.search(str(error))
-        sign = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1] if place else ""
-        raise BadText(f"{error}{f': {sign!r}' if sign else ''}") from None
+        position = _TOML_POSITION.search(str(error))
+        character = text.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :][:1] if position else ""
+        raise BadText(f"{error}{f': {character!r}' if character else ''}") from None
     if _depth(tables) > DEPTH_MAX:
         raise BadText(TOO_DEEP)
     return tables
@@ -163,32 +163,32 @@ def parse_json(text: str) -> Any:
         raise BadText("has a number with too many digits") from None
 
 
-def field_fault(error: Exception) -> tuple[str, str]:
+def describe_field_error(error: Exception) -> tuple[str, str]:
     """Return the field of a TOML file that msgspec refuses, and why, in TOML's terms."""
-    why, _, path = str(error).partition(" - at `$")
+    reason, _, path = str(error).partition(" - at `$")
     field = path.removesuffix("`").replace("[...]", "").removeprefix(".")
-    if fault := _FIELD_FAULT.fullmatch(why):
+    if fault := _FIELD_ERROR.fullmatch(reason):
         field = ".".join(filter(None, (field, fault[2])))
         return field, "is required" if fault[1].startswith("missing") else "is an unknown field"
-    if why.startswith("Invalid enum value "):
-        return field, f"{why.removeprefix('Invalid enum value ')} is not valid"
-    return field, in_words(why)
+    if reason.startswith("Invalid enum value "):
+        return field, f"{reason.removeprefix('Invalid enum value ')} is not valid"
+    return field, translate_type_names(reason)
 
 
-def in_words(why: str) -> str:
+def translate_type_names(reason: str) -> str:
     """Translate msgspec's names of types in a message into TOML's."""
-    return re.sub("`([^`]*)`", _kinds, f"{why[:1].lower()}{why[1:]}")
+    return re.sub("`([^`]*)`", _translate_union, f"{reason[:1].lower()}{reason[1:]}")
 
 
-def _kinds(match: re.Match[str]) -> str:
+def _translate_union(match: re.Match[str]) -> str:
     names = match[1].split(" | ")
     if "float" in names:
         names = [name for name in names if name != "int"]
-    return " or ".join(filter(None, (_KINDS.get(name, name) for name in names)))
+    return " or ".join(filter(None, (_TOML_TYPES.get(name, name) for name in names)))
 
 
-def legacy_word(error: UnicodeDecodeError) -> str:
+def undecodable_word(error: UnicodeDecodeError) -> str:
     """Return the word that is not UTF-8, as Windows-1252 has it, for a message."""
     around = error.object[max(0, error.start - 20) : error.start], error.object[error.start : error.start + 20]
-    word = _WORDS.split(around[0])[-1] + _WORDS.split(around[1])[0]
+    word = _WORD_SEPARATOR.split(around[0])[-1] + _WORD_SEPARATOR.split(around[1])[0]
     return repr(word.decode("cp1252", "replace"))

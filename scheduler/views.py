@@ -10,21 +10,21 @@ from typing import NamedTuple
 import msgspec
 
 from scheduler.executor.allocation import LocalAllocation
-from scheduler.home.explain import describe_condition, describe_freezes, last_failure, own_reasons
+from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.job import ArrayRange, JobSpec, State
-from scheduler.model.ranges import Ranges, common, joined
+from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 from scheduler.model.report import Report
-from scheduler.model.schedule import run_of
+from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Result, TaskRecord
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.queue.leader import QueueLeader
 
-PARTS_LISTED_MAX = 5_000
+RANGES_LISTED_MAX = 5_000
 """The most ranges of never attempted tasks that a job is shown with."""
 
 
@@ -44,9 +44,9 @@ class TaskView(msgspec.Struct, frozen=True):
     """Where it is another than the job's."""
 
     @property
-    def stood(self) -> FreezeTotals:
+    def freeze_totals(self) -> FreezeTotals:
         """How often and how long its newest attempt stood still for higher tiers, without what goes on now."""
-        return (self.result.stood if self.result is not None else self.condition.stood) or FreezeTotals()
+        return (self.result.stood if self.result is not None else self.condition.freeze_totals) or FreezeTotals()
 
 
 class JobFacts(msgspec.Struct, frozen=True):
@@ -174,14 +174,17 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         job.first_start_unix_s,
         job.ended_unix_s if job.finished else 0.0,
         *_waits_for(job),
-        tuple(_task(job, index, job.task(index), "") for index in islice(_shown(job, tasks), TASKS_LISTED_MAX)),
-        _untouched(job),
-        _untried(job),
-        run_of(record.key)[0],
+        tuple(
+            _task_view(job, index, job.task(index), "")
+            for index in islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
+        ),
+        _unattempted_bounds(job),
+        _unattempted_by_state(job),
+        parse_run_key(record.key)[0],
     )
 
 
-def _shown(job: Job, tasks: ShownTasks) -> Iterable[int]:
+def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
     """Yield the tasks to show: those that are somewhere or wait to be tried again, or all that were ever attempted."""
     match tasks:
         case ShownTasks.NONE:
@@ -192,34 +195,34 @@ def _shown(job: Job, tasks: ShownTasks) -> Iterable[int]:
             return sorted(job.tasks)
 
 
-def _untouched(job: Job) -> tuple[int, int] | None:
+def _unattempted_bounds(job: Job) -> tuple[int, int] | None:
     """Return the first and the last index that was never attempted; tasks that wait one by one have no such order."""
     if not job.untouched:
         return None
-    free, held = job.untouched_ranges
-    untouched = joined(free, held)
+    free, held = job.unattempted_ranges
+    untouched = union_ranges(free, held)
     return (job.indices[untouched[0][0]], job.indices[untouched[-1][1]]) if untouched else None
 
 
-def _untried(job: Job) -> dict[str, str]:
+def _unattempted_by_state(job: Job) -> dict[str, str]:
     """Return the tasks that were never attempted as lists of indices, by what becomes of them."""
-    free, held = job.untouched_ranges
+    free, held = job.unattempted_ranges
     if job.record.cancelled:
-        by_state = {"cancelled": joined(free, held, job.record.cancelled_tasks)}
+        by_state = {"cancelled": union_ranges(free, held, job.record.cancelled_tasks)}
     else:
         by_state = {"waiting": free, "held": held, "cancelled": job.record.cancelled_tasks}
-    return {name: _listed(job, places) for name, places in by_state.items() if places}
+    return {name: _format_indices(job, positions) for name, positions in by_state.items() if positions}
 
 
-def _listed(job: Job, places: Ranges) -> str:
+def _format_indices(job: Job, positions: Ranges) -> str:
     """Write tasks as `0-24,30`, or `0-20:5` where the job has every fifth."""
     array = job.spec.array or ArrayRange()
-    step, shown = array.step, places[:PARTS_LISTED_MAX]
+    step, shown = array.step, positions[:RANGES_LISTED_MAX]
     ranges: Ranges = tuple((job.indices[first], job.indices[last]) for first, last in shown)
     if array.listed:
-        ranges = common(array.listed, ranges)
-    words = [f"{first}-{last}{f':{step}' * (step > 1)}" if last > first else str(first) for first, last in ranges]
-    return ",".join(words + ["..."] * (len(places) > len(shown)))
+        ranges = intersect_ranges(array.listed, ranges)
+    parts = [f"{first}-{last}{f':{step}' * (step > 1)}" if last > first else str(first) for first, last in ranges]
+    return ",".join(parts + ["..."] * (len(positions) > len(shown)))
 
 
 def _waits_for(job: Job) -> tuple[str, str]:
@@ -228,8 +231,8 @@ def _waits_for(job: Job) -> tuple[str, str]:
         return "", ""
     if job.pending_reasons:
         return job.pending_reasons[0]
-    if own := own_reasons(job):
-        return own[0]
+    if reasons := self_imposed_reasons(job):
+        return reasons[0]
     if job.queue_status.quota:
         return "limit", job.queue_status.quota
     return ("priority" if job.queue_status.position > 0 else "resources"), ""
@@ -239,7 +242,11 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
     """Return the indices of a job's tasks that are among `tasks` and in one of `states`, () for any; None: all."""
     if not tasks and not states:
         return None
-    chosen = chain.from_iterable(job.indices[low : high + 1] for low, high in job.find(tasks)) if tasks else job.indices
+    chosen = (
+        chain.from_iterable(job.indices[low : high + 1] for low, high in job.find_positions(tasks))
+        if tasks
+        else job.indices
+    )
     return (index for index in chosen if _state(job, index) in states) if states else chosen
 
 
@@ -258,13 +265,13 @@ def job_view(
     return JobView(
         *_facts(job, home),
         spec=record.spec,
-        tasks=tuple(_task(job, index, job.task(index), pending_reason) for index in indices),
+        tasks=tuple(_task_view(job, index, job.task(index), pending_reason) for index in indices),
         last_failure=last_failure(job),
-        schedule=run_of(record.key)[0],
+        schedule=parse_run_key(record.key)[0],
     )
 
 
-def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
+def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
     state, reason = record.state, record.reason
     if phase_of(record) is Phase.WAITING:
         if job.is_cancelled(index):
@@ -278,7 +285,7 @@ def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> Task
         reason = "; ".join(filter(None, (reason, describe_freezes(record.result.stood))))
     reason = describe_condition(condition) or reason
     exit_code = record.result.exit_code if record.result else None
-    reach = job.reach.get(index, NO_ENDPOINT)
+    endpoint = job.endpoints.get(index, NO_ENDPOINT)
     since_unix_s = job.started_unix_s.get(index, 0.0)
     if record.result is not None and state.final:
         since_unix_s = record.result.started_unix_s
@@ -291,7 +298,7 @@ def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> Task
         exit_code,
         reason,
         record.result,
-        reach,
+        endpoint,
         condition,
         since_unix_s,
         record.previous,
@@ -299,7 +306,7 @@ def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> Task
     )
 
 
-def held_task(held: LocalAllocation, home_away: str) -> HeldTask:
+def held_task(held: LocalAllocation, home_status: str) -> HeldTask:
     """Return a task that this node runs, or that ended here and is kept for its home."""
     allocation, result = held.allocation, held.result
     return HeldTask(
@@ -314,18 +321,18 @@ def held_task(held: LocalAllocation, home_away: str) -> HeldTask:
         cpu_milli=allocation.spec.request.cpu_milli,
         memory_bytes=allocation.spec.request.memory_bytes,
         ended=result.describe() if result is not None else "",
-        home_away=home_away,
+        home_away=home_status,
     )
 
 
 def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> float:
     """Return for how long the oldest job has waited that has its order already, or is first and would find room."""
     waitlist = leader.waitlist
-    startable = [entry for entry in waitlist.entries.values() if entry.orders]
+    startable = [entry for entry in waitlist.entries.values() if entry.directives]
     if waitlist.queue:
         first = waitlist.first()
-        wanted = first.queued.eq_class
-        if not wanted.nodes and view.place(wanted.amount, wanted.constraints, 1, first.queued.job):
+        eq_class = first.queued.eq_class
+        if not eq_class.nodes and view.place(eq_class.amount, eq_class.constraints, 1, first.queued.job):
             startable.append(first)
     return max((now - each.queued.rank.since_s for each in startable), default=0.0)
 
@@ -338,8 +345,8 @@ def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | 
     """
     starts_s, queued = leader.expected_starts_s(), len(leader.waitlist.queue)
     shown = (
-        (place if place < queued else -1, job_id, entry)
-        for place, (job_id, entry) in enumerate(leader.waitlist.in_order())
+        (rank if rank < queued else -1, job_id, entry)
+        for rank, (job_id, entry) in enumerate(leader.waitlist.in_order())
         if owner in (None, entry.pending.owner)
     )
     return [
@@ -354,7 +361,7 @@ def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | 
             waiting_s=max(0.0, now - entry.queued.rank.since_s),
             quota=leader.waitlist.quota_of(job_id),
             start_in_s=max(0.0, starts_s[job_id] - now) if job_id in starts_s else None,
-            making_room=leader.preemption.nodes_making_room(job_id),
+            making_room=leader.preemption.preempting_node_count(job_id),
             cpu_milli=entry.pending.request.cpu_milli,
             memory_bytes=entry.pending.request.memory_bytes,
         )

@@ -39,15 +39,15 @@ def as_table(text: str) -> str | None:
     if not isinstance(document, dict):
         return None
     if isinstance(document.get("jobs"), list) and all(_is_job(each) for each in document["jobs"]):
-        return _table(JOBS, _job, document["jobs"])
+        return _table(JOBS, _job_row, document["jobs"])
     items = document.get("items", [document])
-    for kind, names, row in (("Pod", PODS, _pod), ("Node", NODES, _node)):
-        if isinstance(items, list) and items and all(_is_a(kind, each) for each in items):
+    for kind, names, row in (("Pod", PODS, _pod_row), ("Node", NODES, _node_row)):
+        if isinstance(items, list) and items and all(_is_kind(kind, each) for each in items):
             return _table(names, row, items)
     return None
 
 
-def _is_a(kind: str, item: object) -> bool:
+def _is_kind(kind: str, item: object) -> bool:
     if not isinstance(item, dict) or item.get("kind", kind) != kind:
         return False
     part, field = ("spec", "containers") if kind == "Pod" else ("status", "allocatable")
@@ -73,17 +73,17 @@ def _is_job(job: object) -> bool:
     return isinstance(job, dict) and "job_id" in job and isinstance(job.get("time"), dict)
 
 
-def _job(job: Mapping[str, Any]) -> Row:
+def _job_row(job: Mapping[str, Any]) -> Row:
     time, tres = job["time"], job.get("tres") or {}
-    had = {
+    allocated = {
         "/".join(filter(None, (each.get("type"), each.get("name")))): int(float(each.get("count") or 0))
         for each in tres.get("allocated") or ()
     }
-    asked = _number((job.get("required") or {}).get("CPUs"))
+    requested_cpus = _number((job.get("required") or {}).get("CPUs"))
     times = (_number(time.get(name)) for name in ("submission", "start", "elapsed", "limit"))
     names = (job.get(name) or "" for name in ("user", "account", "partition"))
-    resources = ",".join(f"{name}={count}" for name, count in had.items())
-    return (_number(job["job_id"]), *names, *times, had.get("cpu", 0), asked or 0, resources)
+    resources = ",".join(f"{name}={count}" for name, count in allocated.items())
+    return (_number(job["job_id"]), *names, *times, allocated.get("cpu", 0), requested_cpus or 0, resources)
 
 
 def _number(value: object) -> object:
@@ -96,40 +96,46 @@ def _number(value: object) -> object:
 # --- Kubernetes
 
 
-def _pod(pod: Mapping[str, Any]) -> Row:
+def _pod_row(pod: Mapping[str, Any]) -> Row:
     spec, status, meta = pod["spec"], pod.get("status") or {}, pod.get("metadata") or {}
-    together = {name: sum(_asks(each, name) for each in spec["containers"]) for name in ("cpu", "memory", "gpu")}
-    for first in spec.get("initContainers") or ():
-        together = {name: max(amount, _asks(first, name)) for name, amount in together.items()}
-    gpus = ceil(together["gpu"])
-    amounts = (ceil(together["cpu"] * 1000), ceil(together["memory"] / MIB), gpus, 1000 if gpus else 0)
-    began = meta.get("creationTimestamp") or status.get("startTime") or ""
-    return (meta.get("name", ""), *amounts, began, _ended(meta, status))
+    totals = {
+        name: sum(_container_request(each, name) for each in spec["containers"]) for name in ("cpu", "memory", "gpu")
+    }
+    for init_container in spec.get("initContainers") or ():
+        totals = {name: max(amount, _container_request(init_container, name)) for name, amount in totals.items()}
+    gpus = ceil(totals["gpu"])
+    amounts = (ceil(totals["cpu"] * 1000), ceil(totals["memory"] / MIB), gpus, 1000 if gpus else 0)
+    created = meta.get("creationTimestamp") or status.get("startTime") or ""
+    return (meta.get("name", ""), *amounts, created, _end_time(meta, status))
 
 
-def _asks(container: Mapping[str, Any], name: str) -> float:
+def _container_request(container: Mapping[str, Any], name: str) -> float:
     """What a container asks for; where it has limits alone, these."""
     resources = container.get("resources") or {}
     return _amount({**(resources.get("limits") or {}), **(resources.get("requests") or {})}, name)
 
 
-def _ended(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:
+def _end_time(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:
     if status.get("phase") not in ("Succeeded", "Failed"):
         return str(meta.get("deletionTimestamp") or "")
     states = (each.get("state") or {} for each in status.get("containerStatuses") or ())
     return max((str((each.get("terminated") or {}).get("finishedAt") or "") for each in states), default="")
 
 
-def _node(node: Mapping[str, Any]) -> Row:
-    has, meta = node["status"]["allocatable"], node.get("metadata") or {}
-    amounts = (int(_amount(has, "cpu") * 1000), int(_amount(has, "memory") / MIB), int(_amount(has, "gpu")))
+def _node_row(node: Mapping[str, Any]) -> Row:
+    allocatable, meta = node["status"]["allocatable"], node.get("metadata") or {}
+    amounts = (
+        int(_amount(allocatable, "cpu") * 1000),
+        int(_amount(allocatable, "memory") / MIB),
+        int(_amount(allocatable, "gpu")),
+    )
     return (meta.get("name", ""), *amounts, (meta.get("labels") or {}).get("nvidia.com/gpu.product", ""))
 
 
 def _amount(amounts: Mapping[str, object], name: str) -> float:
     """Return an amount; GPUs are all extended resources whose names end so, such as nvidia.com/gpu."""
-    is_meant: Callable[[str], bool] = (lambda each: each.endswith("/gpu")) if name == "gpu" else name.__eq__
-    return sum(_quantity(str(value)) for each, value in amounts.items() if is_meant(each))
+    matches: Callable[[str], bool] = (lambda each: each.endswith("/gpu")) if name == "gpu" else name.__eq__
+    return sum(_quantity(str(value)) for each, value in amounts.items() if matches(each))
 
 
 def _quantity(text: str) -> float:

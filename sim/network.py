@@ -137,7 +137,7 @@ class Network:
     def cut(self, source: Endpoint, target: Endpoint) -> None:
         self._cuts.add((source, target))
 
-    def mend(self, source: Endpoint, target: Endpoint) -> None:
+    def restore_link(self, source: Endpoint, target: Endpoint) -> None:
         self._cuts.discard((source, target))
 
     def heal(self) -> None:
@@ -150,8 +150,8 @@ class Network:
         if self._cuts and (source, target) in self._cuts:
             return False
         if self._groups:
-            here, there = self._groups.get(source), self._groups.get(target)
-            return here is None or there is None or here == there
+            source_group, target_group = self._groups.get(source), self._groups.get(target)
+            return source_group is None or target_group is None or source_group == target_group
         return True
 
     def send(self, source: Endpoint, target: Endpoint, payload: Any) -> None:
@@ -165,9 +165,9 @@ class Network:
         if link.loss and stream.random() < link.loss:
             counters.datagrams_lost += 1
             return
-        self._fly(link, stream, source, target, payload)
+        self._schedule_delivery(link, stream, source, target, payload)
         if link.duplicate and stream.random() < link.duplicate:
-            self._fly(link, stream, source, target, payload)
+            self._schedule_delivery(link, stream, source, target, payload)
 
     def request(
         self,
@@ -192,7 +192,9 @@ class Network:
             stream = self._streams[source] = self._kernel.random("network", repr(source))
         return stream
 
-    def _fly(self, link: Link, stream: random.Random, source: Endpoint, target: Endpoint, payload: Any) -> None:
+    def _schedule_delivery(
+        self, link: Link, stream: random.Random, source: Endpoint, target: Endpoint, payload: Any
+    ) -> None:
         delay_s = link.delay_min_s + (link.delay_max_s - link.delay_min_s) * stream.random()
         if link.reorder and stream.random() < link.reorder:
             delay_s += link.reorder_delay_s * stream.random()
@@ -241,17 +243,17 @@ class Network:
         if port.on_request is None or not self.reachable(source, target):
             return
 
-        def reply(answer: Any) -> None:
+        def reply(response: Any) -> None:
             if self.reachable(target, source):
-                self._kernel.after(self._stream_delay(target, source), self._finish, request, source, answer)
+                self._kernel.after(self._stream_delay(target, source), self._finish, request, source, response)
 
         port.on_request(source, payload, reply)
 
-    def _finish(self, request: Request, source: Endpoint, answer: Any) -> None:
+    def _finish(self, request: Request, source: Endpoint, response: Any) -> None:
         if request.done or source not in self._ports:
             return
         request.cancel()
-        request.on_reply(answer)
+        request.on_reply(response)
 
     def _time_out(self, request: Request) -> None:
         if not request.done:

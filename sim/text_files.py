@@ -19,34 +19,34 @@ from scheduler.text_encoding import (
     SAMPLE_BYTES,
     BadText,
     decode_text,
-    encoding_of,
-    legacy_word,
-    packed_with,
-    why_no_text,
+    describe_non_text,
+    detect_archive_format,
+    detect_encoding,
+    undecodable_word,
 )
 from sim.errors import BadTrace
 from sim.json_tables import as_table
 from sim.values import (
+    DOTTED_DATE,
     GROUPED,
-    POINTED,
     Ambiguous,
-    NoNumber,
-    is_moment,
-    is_span,
-    moment_s,
-    no_time,
-    number,
-    span_s,
-    whole,
+    NotANumber,
+    invalid_time_error,
+    is_duration,
+    is_timestamp,
+    parse_duration_s,
+    parse_integer,
+    parse_number,
+    parse_timestamp_s,
 )
 
-BAD_LINES_KEPT = 100
+BAD_LINES_STORED = 100
 BAD_LINES_QUOTED = 2
 BAD_LINES_MIN, BAD_SHARE_MAX = 3, 0.1
 """With so many bad lines, and this share of all, a file is not what it was taken for."""
 JSON_CHARS_MAX = 1 << 30
 # A file that has nothing good in so many lines is none of its format, however long it goes on.
-HOPELESS_LINES = 100_000
+LEADING_BAD_LINES_MAX = 100_000
 LINE_BYTES_MAX = 1 << 20
 BUFFER_BYTES = 1 << 16
 TIME_S_MAX = 1e11
@@ -88,9 +88,9 @@ class Findings:
             raise BadTrace(self.path, why, line)
         self.unsettled = self.unsettled or (line, why)
         self.count += 1
-        if len(self.first) < BAD_LINES_KEPT:
+        if len(self.first) < BAD_LINES_STORED:
             self.first.append((line, why))
-        if not hopeful and not ambiguous and self.count >= HOPELESS_LINES:
+        if not hopeful and not ambiguous and self.count >= LEADING_BAD_LINES_MAX:
             self.refuse(f"no valid row in the first {line} lines")
 
     def settle(self) -> None:
@@ -113,25 +113,25 @@ class Findings:
         """Say, once and with its first example, what the file leaves open and how it was taken."""
         self._assumed.setdefault(assumption, example)
 
-    def number(self, text: str, read: Callable[[str, str], float] = number) -> float:
+    def number(self, text: str, read: Callable[[str, str], float] = parse_number) -> float:
         """Return a number of the file, as `values.number` does; where commas part columns, they are no decimal ones."""
         try:
             return read(text, self.decimal)
-        except Ambiguous as doubt:
+        except Ambiguous as ambiguity:
             # Where the month comes first in dates, a comma parts thousands, too.
-            settled = not self.decimal and (self.separator == "," or self.day_first is False)
-            if not settled or doubt.point != doubt.point:
+            is_resolved = not self.decimal and (self.separator == "," or self.day_first is False)
+            if not is_resolved or ambiguity.point != ambiguity.point:
                 raise
-            self.assume("commas in numbers are read as thousands separators", f"{text.strip()}, {doubt.point:g}")
-            return doubt.point
+            self.assume("commas in numbers are read as thousands separators", f"{text.strip()}, {ambiguity.point:g}")
+            return ambiguity.point
 
     def whole(self, text: str) -> int:
-        return int(self.number(text, whole))
+        return int(self.number(text, parse_integer))
 
     def moment_s(self, text: str, form: str = "") -> float:
         """Return a date of the file in seconds, as `values.moment_s` does."""
-        self.points_in_dates = self.points_in_dates or POINTED.match(text) is not None
-        return moment_s(text, self.assume, self.day_first, form)
+        self.points_in_dates = self.points_in_dates or DOTTED_DATE.match(text) is not None
+        return parse_timestamp_s(text, self.assume, self.day_first, form)
 
     def time_s(self, text: str) -> float:
         """Return a time that is a number of seconds, a span or a date; tell of a point that may part thousands."""
@@ -139,13 +139,13 @@ class Findings:
             self.assume("periods in numbers are read as decimal points", text.strip())
         try:
             return self.number(text)
-        except NoNumber:
+        except NotANumber:
             text = text.strip()
-            if is_span(text):
-                return span_s(text)
-            if is_moment(text):
-                return moment_s(text, self.assume, self.day_first)
-            raise no_time(text) from None
+            if is_duration(text):
+                return parse_duration_s(text)
+            if is_timestamp(text):
+                return parse_timestamp_s(text, self.assume, self.day_first)
+            raise invalid_time_error(text) from None
 
     def hear_last(self, time_s: float) -> None:
         """Tell of a last time that no trace reaches: mostly it is in a smaller unit."""
@@ -167,37 +167,37 @@ class Findings:
         raise BadTrace(self.path, "; ".join([f"{why} ({self.count} bad lines{left})", *filter(None, [hint]), *reasons]))
 
 
-def open_text(said: Findings) -> TextIO:
+def open_text(findings: Findings) -> TextIO:
     """Open a text file of whatever encoding, plain or gzip, told by its bytes and not by its name; raises BadTrace.
 
     So does reading it. Bytes that are not UTF-8 are read as Windows-1252, which `said` then tells. The JSON of programs
     that are known becomes the table that it stands for.
     """
     try:
-        file = Path(said.path).open("rb")  # noqa: SIM115 - closed by whoever reads
+        file = Path(findings.path).open("rb")  # noqa: SIM115 - closed by whoever reads
     except OSError as error:
-        raise BadTrace(said.path, (error.strerror or str(error)).lower()) from None
+        raise BadTrace(findings.path, (error.strerror or str(error)).lower()) from None
     try:
-        unpacked = _Utf8(file, said)
-        text = io.TextIOWrapper(cast("BinaryIO", unpacked), encoding="utf-8")
-        return _table_of(text, said) if unpacked.is_json else text
+        stream = _Utf8Stream(file, findings)
+        text = io.TextIOWrapper(cast("BinaryIO", stream), encoding="utf-8")
+        return _json_as_table(text, findings) if stream.is_json else text
     except BaseException:
         file.close()
         raise
 
 
-def _table_of(text: TextIO, said: Findings) -> TextIO:
+def _json_as_table(text: TextIO, findings: Findings) -> TextIO:
     with text:
         content = text.read(JSON_CHARS_MAX + 1)
     if len(content) > JSON_CHARS_MAX:
-        raise BadTrace(said.path, "the JSON document is larger than 1 GiB; convert it to a table, such as CSV")
+        raise BadTrace(findings.path, "the JSON document is larger than 1 GiB; convert it to a table, such as CSV")
     try:
         table = as_table(content)
     except ValueError as error:
-        raise BadTrace(said.path, str(error)) from None
+        raise BadTrace(findings.path, str(error)) from None
     if table is None:
         raise BadTrace(
-            said.path, "unsupported JSON document; use a table, such as CSV, or the JSON output of sacct or kubectl"
+            findings.path, "unsupported JSON document; use a table, such as CSV, or the JSON output of sacct or kubectl"
         )
     return io.StringIO(table)
 
@@ -230,38 +230,38 @@ WINDOWS_1252 = "fofoca-windows-1252"
 codecs.register_error(WINDOWS_1252, _as_windows_1252)
 
 
-class _Utf8(io.BufferedIOBase):
+class _Utf8Stream(io.BufferedIOBase):
     """A file's bytes, unpacked, and as UTF-8 without a mark whatever they were."""
 
-    def __init__(self, file: io.BufferedReader, said: Findings) -> None:
-        self._said = said
+    def __init__(self, file: io.BufferedReader, findings: Findings) -> None:
+        self._findings = findings
         self._file = self._source = file
-        begins = self._begins()
-        if packed_with(begins) == "gzip":
+        head = self._peek()
+        if detect_archive_format(head) == "gzip":
             import gzip
 
             self._source = io.BufferedReader(gzip.GzipFile(fileobj=file), BUFFER_BYTES)
-            begins = self._begins()
-        if why := why_no_text(begins):
-            raise BadTrace(said.path, why)
-        encoding = encoding_of(begins)
-        self.is_json = _JSON.match(begins.decode(encoding, "ignore")) is not None
+            head = self._peek()
+        if reason := describe_non_text(head):
+            raise BadTrace(findings.path, reason)
+        encoding = detect_encoding(head)
+        self.is_json = _JSON.match(head.decode(encoding, "ignore")) is not None
         self._decoder = codecs.getincrementaldecoder(encoding)("strict" if "8" in encoding else "replace")
         # As long as all is ASCII, there is nothing to decode.
         self._plain = encoding == "utf-8"
-        self._unended_bytes = 0
+        self._line_bytes = 0
 
-    def _begins(self) -> bytes:
+    def _peek(self) -> bytes:
         try:
             return self._source.peek(SAMPLE_BYTES)[:SAMPLE_BYTES]
         except (OSError, EOFError, zlib.error) as error:
-            raise self._broken(error) from None
+            raise self._read_error(error) from None
 
-    def _broken(self, error: Exception) -> BadTrace:
+    def _read_error(self, error: Exception) -> BadTrace:
         if self._source is self._file:
-            return BadTrace(self._said.path, f"cannot read the file: {error}")
+            return BadTrace(self._findings.path, f"cannot read the file: {error}")
         hint = " (was it transferred in text mode?)" if isinstance(error, zlib.error) else ""
-        return BadTrace(self._said.path, f"cannot decompress the file: {error}{hint}")
+        return BadTrace(self._findings.path, f"cannot decompress the file: {error}{hint}")
 
     def readable(self) -> bool:
         return True
@@ -272,8 +272,8 @@ class _Utf8(io.BufferedIOBase):
             try:
                 data = self._source.read1(size)
             except (OSError, EOFError, zlib.error) as error:
-                raise self._broken(error) from None
-            self._bound_line(data)
+                raise self._read_error(error) from None
+            self._check_line_length(data)
             if self._plain and data.isascii():
                 return data
             self._plain = False
@@ -284,20 +284,24 @@ class _Utf8(io.BufferedIOBase):
         try:
             return self._decoder.decode(data, not data)
         except UnicodeDecodeError as error:
-            self._said.assume(f"{legacy_word(error)} is not UTF-8, so such characters are read as Windows-1252")
+            self._findings.assume(
+                f"{undecodable_word(error)} is not UTF-8, so such characters are read as Windows-1252"
+            )
             self._decoder.errors = WINDOWS_1252
             return self._decoder.decode(data, not data)
 
-    def _bound_line(self, data: bytes) -> None:
+    def _check_line_length(self, data: bytes) -> None:
         """A file without line ends must not fill the memory."""
         if self.is_json:
             return
         last = data.rfind(b"\n")
         if last < 0:
             last = data.rfind(b"\r")
-        self._unended_bytes = len(data) - last - 1 if last >= 0 else self._unended_bytes + len(data)
-        if self._unended_bytes > LINE_BYTES_MAX:
-            raise BadTrace(self._said.path, f"a line is longer than {LINE_BYTES_MAX >> 20} MiB (is this a text file?)")
+        self._line_bytes = len(data) - last - 1 if last >= 0 else self._line_bytes + len(data)
+        if self._line_bytes > LINE_BYTES_MAX:
+            raise BadTrace(
+                self._findings.path, f"a line is longer than {LINE_BYTES_MAX >> 20} MiB (is this a text file?)"
+            )
 
     def close(self) -> None:
         self._source.close()

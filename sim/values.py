@@ -12,15 +12,15 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from math import nan
 
-SHOWN = 30
+QUOTED_CHARS_MAX = 30
 DIGITS_MAX = 15
-NO_END = frozenset(("", "unlimited", "partition_limit", "unknown", "none", "invalid"))
+MISSING_TIMES = frozenset(("", "unlimited", "partition_limit", "unknown", "none", "invalid"))
 """What Slurm prints, in small letters, for a time that there is not."""
 NO_ZONE = "times have no time zone and are read as UTC, so they are off by an hour across daylight saving changes"
 GROUPED = re.compile(r"[1-9]\d{0,2}\.\d{3}", re.ASCII)
 """What may be a number of thousands, or one with three decimals."""
 
-POINTED = re.compile(r"\d\d?\.\d\d?\.\d", re.ASCII)
+DOTTED_DATE = re.compile(r"\d\d?\.\d\d?\.\d", re.ASCII)
 """How a date begins where mostly a comma stands before fractions, and a point between thousands."""
 
 PLAUSIBLE = {"node": (1000, 128), "task": (100, 16)}
@@ -33,38 +33,40 @@ _FULL_WIDTH = {0xFEE0 + code: code for code in range(0x21, 0x7F)}
 """As Chinese and Japanese keyboards write digits and signs."""
 _GROUP = re.compile(r"(?<=\d)[ '\u2019\u00a0\u202f](?=\d{3}(?!\d))", re.ASCII)
 # By the sign before a fraction; the other one may stand between thousands.
-_SPELLED = {
+_NUMBER_PATTERNS = {
     sign: re.compile(rf"([+-]?(?:\d{{1,3}}(?:[{other}]\d{{3}})+|\d+))(?:[{sign}](\d*))?((?:[eE][+-]?\d+)?)", re.ASCII)
     for sign, other in ((".", ","), (",", "."))
 }
 _SPAN = re.compile(r"(?:(\d{1,9})(?:-| days?,? ))?(?:(\d{1,9}):)?(\d{1,9}):(\d{1,9})(?:\.\d+)?", re.ASCII)
 _DATED = re.compile(r"\d{4}[-/.]\d", re.ASCII)
-_NUMBERED = re.compile(
+_NUMERIC_DATE = re.compile(
     r"(\d\d?)([-/.])(\d\d?)\2(\d{4}|\d\d)(?:,? +(\d\d?)(:\d\d(?::\d\d(?:\.\d+)?)?)? ?(?:([AaPp])\.?[Mm]\.?)?)?",
     re.ASCII,
 )
 """Day and month, in either order, then the year; maybe with a time."""
-_NAMED = re.compile(r"(?:(\d\d?)[- .]+)?([A-Za-z]{3})[a-z]*[- .]+(?:(\d\d?),? +)?(\d{4})([ T]\d.*)?", re.ASCII)
+_MONTH_NAME_DATE = re.compile(
+    r"(?:(\d\d?)[- .]+)?([A-Za-z]{3})[a-z]*[- .]+(?:(\d\d?),? +)?(\d{4})([ T]\d.*)?", re.ASCII
+)
 """31-Jan-2026, 31 January 2026 or January 31, 2026, maybe with a time."""
-_MOMENT = re.compile(
+_TIMESTAMP = re.compile(
     r"(\d{4})([-/.])(\d\d?)\2(\d\d?)"
     r"(?:(?:[T ]|-(?=\d\d:))(\d\d?)(:\d\d(?::\d\d(?:[.,]\d+)?)?))? ?(Z|UTC|GMT|[+-]\d\d(?::?\d\d)?)?",
     re.ASCII,
 )
 
 
-class NoNumber(ValueError):
+class NotANumber(ValueError):
     """A text that is no number in any spelling."""
 
     def __init__(self, text: str, kind: str = "number") -> None:
-        super().__init__(f"{text[:SHOWN]!r} is not a {kind}")
+        super().__init__(f"{text[:QUOTED_CHARS_MAX]!r} is not a {kind}")
 
 
 class Ambiguous(ValueError):
     """A text that may mean two things, until the rest of its file shows which. `point`: with a decimal point."""
 
-    def __init__(self, why: str, point: float = nan) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, point: float = nan) -> None:
+        super().__init__(reason)
         self.point = point
 
 
@@ -80,7 +82,7 @@ class DecimalComma(Exception):
     """A number that can only have a decimal comma, in a file of which nobody said so."""
 
 
-def number(text: str, decimal: str = "") -> float:
+def parse_number(text: str, decimal: str = "") -> float:
     """Return a number, which may have separators between thousands; ValueError, DecimalComma.
 
     `decimal` is the sign before fractions. Where it isn't known ("") a point is one, and `1,200` is refused.
@@ -92,67 +94,69 @@ def number(text: str, decimal: str = "") -> float:
             value = nan
         if value == value:
             return value
-    return _the_only(text, _readings(text, decimal), decimal, "number")
+    return _unique_reading(text, _readings(text, decimal), decimal, "number")
 
 
-def whole(text: str, decimal: str = "") -> int:
+def parse_integer(text: str, decimal: str = "") -> int:
     """Return a whole number, also one written as `8.0`, `1,024` or `8e3`; ValueError, DecimalComma."""
     try:
         return int(text)
     except ValueError:
         readings = {sign: value for sign, value in _readings(text, decimal).items() if value.is_integer()}
-        return int(_the_only(text, readings, decimal, "whole number"))
+        return int(_unique_reading(text, readings, decimal, "whole number"))
 
 
 def _readings(text: str, decimal: str) -> dict[str, float]:
     """Return what a text may mean, by the sign before its fraction."""
     plain, numbers = _GROUP.sub("", text.translate(_FULL_WIDTH).strip()), {}
     for sign in decimal or ".,":
-        match = _SPELLED[sign].fullmatch(plain)
+        match = _NUMBER_PATTERNS[sign].fullmatch(plain)
         digits = re.sub("[.,]", "", match[1]) if match else ""
         if match and (digits == match[1] or not match[3]):  # nobody groups the digits before an exponent
             numbers[sign] = float(f"{digits}.{match[2] or 0}{match[3]}")
     return numbers
 
 
-def _the_only(text: str, readings: dict[str, float], decimal: str, kind: str) -> float:
+def _unique_reading(text: str, readings: dict[str, float], decimal: str, kind: str) -> float:
     if not readings:
-        raise NoNumber(text, f"{kind}{' with a decimal comma' if decimal == ',' else ''}")
+        raise NotANumber(text, f"{kind}{' with a decimal comma' if decimal == ',' else ''}")
     if len(set(readings.values())) > 1:
-        may_be = " or ".join(f"{value:.{DIGITS_MAX}g}" for value in readings.values())
+        candidates = " or ".join(f"{value:.{DIGITS_MAX}g}" for value in readings.values())
         point = readings.get(".", nan)
-        raise Ambiguous(f"{text[:SHOWN]!r} could mean {may_be}; write it without thousands separators", point)
+        raise Ambiguous(
+            f"{text[:QUOTED_CHARS_MAX]!r} could mean {candidates}; write it without thousands separators", point
+        )
     if not decimal and "." not in readings:
-        raise DecimalComma(text[:SHOWN])
+        raise DecimalComma(text[:QUOTED_CHARS_MAX])
     return next(iter(readings.values()))
 
 
-def kind_of(text: str) -> str:
+def normalize_category(text: str) -> str:
     """Return a text that stands for a kind of thing: what was 1 in a table is 1.0 after pandas wrote it again."""
     text = text.strip()
     return text.removesuffix(".0") if text[:-2].isdigit() else text
 
 
-def is_span(text: str) -> bool:
+def is_duration(text: str) -> bool:
     """Whether a text is a span of time that can be read in one way: `02:45` can not."""
     match = _SPAN.fullmatch(text)
     return match is not None and bool(match[1] or match[2])
 
 
-def span_s(text: str) -> int:
+def parse_duration_s(text: str) -> int:
     """Return the seconds of `[[days-]hours:]minutes:seconds`, as Slurm and spreadsheets write them; ValueError."""
     match = _SPAN.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text[:SHOWN]!r} is not a duration such as 1-02:03:04")
+        raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a duration such as 1-02:03:04")
     days, hours, minutes, seconds = (int(each or 0) for each in match.groups())
     return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
 
 
-def is_moment(text: str) -> bool:
-    return (_DATED.match(text) or _NAMED.fullmatch(text) or _NUMBERED.fullmatch(text)) is not None
+def is_timestamp(text: str) -> bool:
+    return (_DATED.match(text) or _MONTH_NAME_DATE.fullmatch(text) or _NUMERIC_DATE.fullmatch(text)) is not None
 
 
-def moment_s(text: str, assume: Callable[[str], None], day_first: bool | None = None, form: str = "") -> float:
+def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool | None = None, form: str = "") -> float:
     """Return a date, which may have time and time zone, in seconds; ValueError, DayOrder.
 
     One without a time zone is taken as UTC, which `assume` hears. `day_first` is for dates such as 1/2/2026, where it
@@ -162,65 +166,69 @@ def moment_s(text: str, assume: Callable[[str], None], day_first: bool | None = 
         try:
             when = datetime.strptime(text, form)
         except ValueError:
-            raise ValueError(f"{text[:SHOWN]!r} is not a date in the format {form!r}") from None
+            raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a date in the format {form!r}") from None
     else:
-        numbered = _NUMBERED.fullmatch(text)
-        when = _numbered(text, numbered, day_first) if numbered else _moment(text)
+        numbered = _NUMERIC_DATE.fullmatch(text)
+        when = _parse_numeric_date(text, numbered, day_first) if numbered else _parse_datetime(text)
     if when.tzinfo is None:
         assume(NO_ZONE)
         when = when.replace(tzinfo=UTC)
     return when.timestamp()
 
 
-def _numbered(text: str, match: re.Match[str], day_first: bool | None) -> datetime:
+def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None) -> datetime:
     """Return a date such as 31.1.2026 or 1/31/2026 8:00 PM; points stand in dates that have the day first."""
-    one, sign, other, year, hour, rest, half = match.groups("")
+    one, sign, other, year, hour, rest, am_pm = match.groups("")
     first, second = int(one), int(other)
     if sign == ".":
         day_first = True
     elif day_first is None and first != second:
         if max(first, second) > 12 >= min(first, second):
             raise DayOrder(text, day_first=first > 12)
-        raise Ambiguous(f'{text[:SHOWN]!r} could have the day or the month first; write the year first, or set form = '
+        raise Ambiguous(f'{text[:QUOTED_CHARS_MAX]!r} could have the day or the month first; write the year first, or '
+                        'set '
+                        'form = '
                         f'"%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..." in a mapping')  # fmt: skip
     day, month = (first, second) if day_first else (second, first)
     year = year if len(year) == 4 else f"20{year}"
     hours = int(hour or 0)
-    if half:
-        hours = hours % 12 + 12 * (half in "Pp") if 1 <= hours <= 12 else 24
+    if am_pm:
+        hours = hours % 12 + 12 * (am_pm in "Pp") if 1 <= hours <= 12 else 24
     with suppress(ValueError):
         return datetime.fromisoformat(f"{year}-{month:02}-{day:02}T{hours:02}{rest or ':00'}")
-    raise ValueError(f"{text[:SHOWN]!r} is not a valid date with the {'day' if day_first else 'month'} first")
+    raise ValueError(
+        f"{text[:QUOTED_CHARS_MAX]!r} is not a valid date with the {'day' if day_first else 'month'} first"
+    )
 
 
-def no_time(text: str) -> ValueError:
+def invalid_time_error(text: str) -> ValueError:
     """Return the error for a text that is a time in no spelling."""
-    return ValueError(f"{text[:SHOWN]!r} is not a time; use seconds, 1-02:03:04 or 2026-01-31T12:00:00")
+    return ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a time; use seconds, 1-02:03:04 or 2026-01-31T12:00:00")
 
 
-def doubt_amounts(whose: str, cpu_milli: int, memory_mib: int, assume: Callable[[str], None]) -> None:
+def warn_about_units(kind: str, cpu_milli: int, memory_mib: int, assume: Callable[[str], None]) -> None:
     """Tell of the largest amounts of a list of nodes or tasks that none has: mostly they are in another unit."""
-    cpu_least, memory_least = PLAUSIBLE[whose]
-    if 0 < cpu_milli < cpu_least:
-        assume(f"no {whose} has more than {cpu_milli} millicores (are the values in cores?)")
-    if 0 < memory_mib < memory_least:
-        assume(f"no {whose} has more than {memory_mib} MiB of memory (are the values in GiB?)")
+    cpu_min, memory_min = PLAUSIBLE[kind]
+    if 0 < cpu_milli < cpu_min:
+        assume(f"no {kind} has more than {cpu_milli} millicores (are the values in cores?)")
+    if 0 < memory_mib < memory_min:
+        assume(f"no {kind} has more than {memory_mib} MiB of memory (are the values in GiB?)")
     if memory_mib > MEMORY_MIB_MAX:
-        assume(f"a {whose} has {memory_mib >> 20} TiB of memory (are the values in bytes?)")
+        assume(f"a {kind} has {memory_mib >> 20} TiB of memory (are the values in bytes?)")
 
 
-def _moment(text: str) -> datetime:
-    if named := _NAMED.fullmatch(text):
+def _parse_datetime(text: str) -> datetime:
+    if named := _MONTH_NAME_DATE.fullmatch(text):
         day, name, later_day, year, rest = named.groups("")
         if name.casefold() in MONTHS and bool(day) != bool(later_day):
             text = f"{year}-{MONTHS.index(name.casefold()) + 1}-{day or later_day}{rest}"
     try:
         return datetime.fromisoformat(text)
     except ValueError:
-        match = _MOMENT.fullmatch(text)
+        match = _TIMESTAMP.fullmatch(text)
     if match is not None:
         year, _, month, day, hour, rest, zone = match.groups("")
         time = f"T{hour:0>2}{rest}" if hour else ""
         with suppress(ValueError):
             return datetime.fromisoformat(f"{year}-{month:0>2}-{day:0>2}{time}{zone if zone[:1] in '+-' else 'Z'}")
-    raise ValueError(f"{text[:SHOWN]!r} is not a date such as 2026-01-31T12:00:00")
+    raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a date such as 2026-01-31T12:00:00")

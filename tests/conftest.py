@@ -14,7 +14,7 @@ import trio
 from hypothesis import HealthCheck, settings
 
 from node.containers.runtime import supervisor
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests.flaky import FLAKY
 
@@ -65,12 +65,12 @@ APPLETS = (
 
 
 @contextmanager
-def shared_folder(kind: str) -> Iterator[Path]:
+def shared_directory(kind: str) -> Iterator[Path]:
     """A directory that the mapped users of a container may pass. It names its process: a killed run removes nothing, so
     the next one does. Nothing may be mounted in it."""
-    for left in Path(tempfile.gettempdir()).glob(f"fofoca-{kind}.*.*"):
-        if not Path("/proc", left.name.split(".")[1]).exists():
-            shutil.rmtree(left, ignore_errors=True)
+    for stale in Path(tempfile.gettempdir()).glob(f"fofoca-{kind}.*.*"):
+        if not Path("/proc", stale.name.split(".")[1]).exists():
+            shutil.rmtree(stale, ignore_errors=True)
     top = Path(tempfile.mkdtemp(prefix=f"fofoca-{kind}.{os.getpid()}."))
     try:
         top.chmod(0o711)
@@ -82,7 +82,7 @@ def shared_folder(kind: str) -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def busybox_image() -> Iterator[Path]:
     """A root file system of busybox alone."""
-    with shared_folder("image") as top:
+    with shared_directory("image") as top:
         _make_busybox(top)
         yield top
 
@@ -101,16 +101,16 @@ def _make_busybox(top: Path) -> None:
 @pytest.fixture(scope="session")
 def program() -> Iterator[tuple[str, ...]]:
     """The supervisor's command."""
-    with shared_folder("bin") as cache:
+    with shared_directory("bin") as cache:
         yield supervisor.build(cache)
 
 
 @pytest.fixture
 async def lxc_runtime(program: tuple[str, ...]) -> AsyncIterator[LxcRuntime]:
     """LXC with a directory and a control group of its own. Skips where LXC cannot run."""
-    obstacles = lxc_obstacles()
-    if obstacles or shutil.which("busybox") is None:
-        pytest.skip("; ".join(obstacles) or "no busybox")
+    reasons = lxc_problems()
+    if reasons or shutil.which("busybox") is None:
+        pytest.skip("; ".join(reasons) or "no busybox")
     root = Path(tempfile.mkdtemp(prefix="fofoca-lxc."))
     root.chmod(0o711)
     runtime = LxcRuntime(root, program, f"fofoca-test-{os.getpid()}/{root.name[-8:]}")

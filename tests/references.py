@@ -21,21 +21,21 @@ def read_parts(file: Path) -> dict[str, tuple[str, str]]:
     return parts
 
 
-def without_chance(text: str, chance: Iterable[tuple[str, str]]) -> str:
+def normalize(text: str, replacements: Iterable[tuple[str, str]]) -> str:
     """Return a text without what is another one each time."""
-    for pattern, new in chance:
+    for pattern, new in replacements:
         text = re.sub(pattern, new, text)
     return text.strip()
 
 
-def keep(file: Path, version: str, answers: Answers) -> None:
+def write_reference(file: Path, version: str, answers: Answers) -> None:
     """Write the answers down, each in a line of its own."""
     head, *lines = (f"{json.dumps(key)}: {json.dumps(each, ensure_ascii=False)}" for key, each in answers.items())
     listed = "".join(f",\n  {line}" for line in lines)
     file.write_text(f'{{\n "version": {json.dumps(version)},\n "answers": {{\n  {head}{listed}\n }}\n}}\n')
 
 
-def kept(file: Path) -> Answers:
+def read_reference(file: Path) -> Answers:
     answers: Answers = json.loads(file.read_text())["answers"]
     return answers
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
-CALLED = "import sys; from node.slurm.commands.program import run; sys.exit(run('squeue', []))"
+SQUEUE_CODE = "import sys; from node.slurm.commands.program import run; sys.exit(run('squeue', []))"
 COMMANDS = {
     "python": [sys.executable, "-c", "pass"],
     "fofoca version": [FOFOCA, "version"],
@@ -28,7 +28,7 @@ COMMANDS = {
     "fofoca --help": [FOFOCA, "--help"],
     "fofoca nodes": [FOFOCA, "nodes"],
     "fofoca submit": [FOFOCA, "submit", "--test-only", "true"],
-    "squeue": [sys.executable, "-c", CALLED],
+    "squeue": [sys.executable, "-c", SQUEUE_CODE],
 }
 TARGET_S = 0.08
 
@@ -50,13 +50,13 @@ def main() -> None:
     options = parser.parse_args()
     for command in COMMANDS.values():
         run(command)  # compiles what is new
-    taken: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
+    samples: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
     for _ in range(options.runs):
         for name, command in COMMANDS.items():
-            taken[name].append(run(command))
+            samples[name].append(run(command))
     rows = {
         name: {"wall_ms": min(wall for wall, _ in times), "cpu_ms": median(cpu for _, cpu in times)}
-        for name, times in taken.items()
+        for name, times in samples.items()
     }
     if options.json:
         print(json.dumps(rows))

@@ -71,14 +71,14 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     times: Times = {}
-    lost: dict[str, Any] = {}
+    statuses: dict[str, Any] = {}
     if "warm" in options.only:
         times |= warm(options.rounds)
     if "cold" in options.only:
-        cold_times, lost = cold(options.starts, options.at_once)
+        cold_times, statuses = cold(options.starts, options.at_once)
         times |= cold_times
     rest = measure(options.sites, REST_S) if "asleep" in options.only else None
-    targets = list(judged(times, lost, rest, options.sites))
+    targets = list(evaluate_targets(times, statuses, rest, options.sites))
     report(times, targets, options.json)
     if not all(target.met for target in targets):
         raise SystemExit(1)
@@ -87,14 +87,14 @@ def main() -> None:
 def warm(rounds: int) -> Times:
     times: Times = {}
     with all_of_them() as ports:
-        kept = {name: open_to(port) for name, port in ports.items()}
+        connections = {name: open_to(port) for name, port in ports.items()}
         for number in range(rounds + WARM_UP):
             for name, port in ports.items():
-                took = {f"{name}, kept connection": once(kept[name]), f"{name}, new connection": anew(port)}
+                took = {f"{name}, kept connection": once(connections[name]), f"{name}, new connection": anew(port)}
                 for key, took_ms in took.items():
                     if number >= WARM_UP:
                         times.setdefault(key, []).append(took_ms)
-        for connection in kept.values():
+        for connection in connections.values():
             connection.close()
     return dict(sorted(times.items(), key=lambda item: "new" in item[0]))
 
@@ -115,29 +115,29 @@ def cold(starts: int, count: int) -> tuple[Times, dict[str, Any]]:
         runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
         stack.callback(lambda: trio.run(runtime.purge))
         stack.enter_context(lab(3, 4, "lxc"))
-        front_end("cold", 2)  # the image gets to the nodes
+        run_client("cold", 2)  # the image gets to the nodes
         times: Times = {"cold, raw lxc-execute": [], "cold, fofoca": []}
         for number in range(0, starts, 5):
-            times["cold, fofoca"] += front_end("cold", min(5, starts - number))
+            times["cold, fofoca"] += run_client("cold", min(5, starts - number))
             for each in range(min(5, starts - number)):
                 times["cold, raw lxc-execute"].append(trio.run(raw, runtime, image, number + each))
-        times["thaw, fofoca"] = front_end("thaw", starts)
-        crowd = front_end("at-once", count)
-        times[f"{count} cold at once"] = crowd["times_ms"]
-        return times, crowd["answers"]
+        times["thaw, fofoca"] = run_client("thaw", starts)
+        burst = run_client("at-once", count)
+        times[f"{count} cold at once"] = burst["times_ms"]
+        return times, burst["answers"]
 
 
-def front_end(verb: str, number: int) -> Any:
+def run_client(verb: str, number: int) -> Any:
     """Have inside.py ask from a node of the lab."""
     running = state.load()
     assert running is not None
-    doors = ",".join(node.door_url.removeprefix("http://") for node in running.nodes)
+    gateways = ",".join(node.gateway_url.removeprefix("http://") for node in running.nodes)
     command = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
     inside = [sys.executable, str(Path(__file__).with_name("inside.py")), verb, str(number)]
     done = subprocess.run(
         [command, "lab", "exec", running.nodes[0].name, "--", *inside],
         stdout=subprocess.PIPE,
-        env={**os.environ, "FOFOCA_DOORS": doors, "FOFOCA_TOKEN": running.token},
+        env={**os.environ, "FOFOCA_DOORS": gateways, "FOFOCA_TOKEN": running.token},
         check=True,
     )
     return json.loads(done.stdout)
@@ -169,7 +169,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
     with (directory.path / "ready").open("rb+", buffering=0):  # the hook tells somebody that it is set up
         began = time.perf_counter()
         process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        while not answered(address):
+        while not is_responding(address):
             if process.poll() is not None or time.perf_counter() - began > RAW_TIMEOUT_S:
                 raise SystemExit(f"Raw lxc-execute failed: no response from {address}:{PORT}.")
             time.sleep(POLL_S)
@@ -184,7 +184,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
     return took_ms
 
 
-def answered(address: str) -> bool:
+def is_responding(address: str) -> bool:
     """Whether the application answers by now."""
     try:
         with socket.create_connection((address, PORT), timeout=0.02) as connection:
@@ -203,7 +203,9 @@ class Target(NamedTuple):
     met: bool
 
 
-def judged(times: Times, lost: dict[str, Any], rest: tuple[Rest, Rest] | None, sites: int) -> Iterator[Target]:
+def evaluate_targets(
+    times: Times, statuses: dict[str, Any], rest: tuple[Rest, Rest] | None, sites: int
+) -> Iterator[Target]:
     """Compare what was measured with the targets."""
     p50 = {name: percentile(values, 0.5) for name, values in times.items()}
     for way in ("kept", "new"):
@@ -215,8 +217,10 @@ def judged(times: Times, lost: dict[str, Any], rest: tuple[Rest, Rest] | None, s
         yield Target("thaw to response, p50", f"{thaw:.0f} ms", "<= 100 ms", thaw <= THAW_MS_MAX)
         ratio = p50["cold, fofoca"] / p50["cold, raw lxc-execute"]
         yield Target("cold start, p50, relative to raw", f"{ratio:.2f} x", "<= 1.30 x", ratio <= COLD_RATIO_MAX)
-        said = ", ".join(f"{count} with status {status}" for status, count in lost.items())
-        yield Target(f"{sum(lost.values())} cold at once: responses", said, "all with 200", set(lost) == {"200"})
+        status_text = ", ".join(f"{count} with status {status}" for status, count in statuses.items())
+        yield Target(
+            f"{sum(statuses.values())} cold at once: responses", status_text, "all with 200", set(statuses) == {"200"}
+        )
     if rest is not None:
         before, after = rest
         each_kb = (after.memory_mib - before.memory_mib) * 1024 / sites

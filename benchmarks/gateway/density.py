@@ -60,20 +60,20 @@ NETWORK = "10.64.0.0/21"
 """A lab's own has 253 addresses."""
 FIRST_AT_ONCE, VISITORS_MAX = 3, 500
 PERCENTILES = (50, 95, 99, 100)
-KERNELS = ("Slab", "KernelStack", "PageTables", "Percpu")
+KERNEL_MEMORY_FIELDS = ("Slab", "KernelStack", "PageTables", "Percpu")
 Visits = list[tuple[float, int]]
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """`life` tells one process from the next; `cold`: the door says that it woke the site."""
 
     status: int
-    life: str
+    instance: str
     cold: bool
     first_byte_ms: float
 
 
-class Seen(NamedTuple):
+class Measurement(NamedTuple):
     """What visitors met, with the milliseconds to the first byte of each; and memory at the end. `up`: sites that have
     a process then."""
 
@@ -83,7 +83,7 @@ class Seen(NamedTuple):
     up: int
 
 
-def recorded(path: Path, sites: int, rng: random.Random) -> Visits:
+def read_visits(path: Path, sites: int, rng: random.Random) -> Visits:
     """Return a visit for each minute in which a customer was called, at its share of the whole time."""
     with path.open(newline="") as file:
         rows = [row[3:] for row in csv.reader(file)][1 : sites + 1]
@@ -98,7 +98,7 @@ def zipf(sites: int, rng: random.Random) -> Visits:
     return [(rng.random(), site) for site in chosen]
 
 
-def thinned(offered: Visits, awake: int, for_s: float, rng: random.Random) -> Visits:
+def sample_visits(offered: Visits, awake: int, for_s: float, rng: random.Random) -> Visits:
     """Return when which site is visited: so often that on the mean as many distinct ones are asked for in IDLE_S."""
     windows: set[tuple[int, int]] = set()
     plan: Visits = []
@@ -110,52 +110,52 @@ def thinned(offered: Visits, awake: int, for_s: float, rng: random.Random) -> Vi
     return sorted(plan)
 
 
-def visit(sites: int, plan: Visits, ask: Callable[[int], Answer]) -> dict[str, list[float]]:
+def visit(sites: int, plan: Visits, send_request: Callable[[int], Response]) -> dict[str, list[float]]:
     """Visit each site once; then, when these sleep, at the given moments, whatever earlier visits take."""
     seen: dict[str, list[float]] = defaultdict(list)
-    lives: dict[int, str] = {}
+    instances: dict[int, str] = {}
 
-    def one(site: int) -> None:
-        before, answer = lives.get(site), ask(site)
-        if answer.status == 200:
-            lives[site], same = answer.life, "frozen" if answer.cold else "awake"
-            kind = "never asked for" if before is None else same if before == answer.life else "stopped"
+    def visit_site(site: int) -> None:
+        before, response = instances.get(site), send_request(site)
+        if response.status == 200:
+            instances[site], same = response.instance, "frozen" if response.cold else "awake"
+            kind = "never asked for" if before is None else same if before == response.instance else "stopped"
         else:
-            kind = f"refused: {answer.status}"
-        seen[kind].append(answer.first_byte_ms)
+            kind = f"refused: {response.status}"
+        seen[kind].append(response.first_byte_ms)
 
     with ThreadPoolExecutor(FIRST_AT_ONCE) as visitors:
-        list(visitors.map(one, random.Random(2).sample(range(sites), sites)))
+        list(visitors.map(visit_site, random.Random(2).sample(range(sites), sites)))
     time.sleep(IDLE_S)
     with ThreadPoolExecutor(VISITORS_MAX) as visitors:
-        began, made = time.monotonic(), []
+        began, futures = time.monotonic(), []
         for due_s, site in plan:
             time.sleep(max(0.0, began + due_s - time.monotonic()))
-            made.append(visitors.submit(one, site))
-        for each in made:
+            futures.append(visitors.submit(visit_site, site))
+        for each in futures:
             each.result()
     return seen
 
 
-def get(where: str, path: str, headers: dict[str, str]) -> Answer:
+def get(where: str, path: str, headers: dict[str, str]) -> Response:
     connection = http.client.HTTPConnection(where, timeout=60)
-    asked = time.monotonic()
+    started_s = time.monotonic()
     try:
         connection.request("GET", path, headers=headers)
-        answer = connection.getresponse()
-        took_ms = (time.monotonic() - asked) * 1000
-        return Answer(answer.status, answer.read().decode(), "X-Fofoca-Cold-Start" in answer.headers, took_ms)
+        response = connection.getresponse()
+        took_ms = (time.monotonic() - started_s) * 1000
+        return Response(response.status, response.read().decode(), "X-Fofoca-Cold-Start" in response.headers, took_ms)
     except (OSError, http.client.HTTPException):
-        return Answer(0, "", cold=False, first_byte_ms=(time.monotonic() - asked) * 1000)
+        return Response(0, "", cold=False, first_byte_ms=(time.monotonic() - started_s) * 1000)
     finally:
         connection.close()
 
 
-def through_the_door(site: int) -> Answer:
+def request_via_gateway(site: int) -> Response:
     """Ask as a front end."""
-    user, door = f"u{site}", os.environ["FOFOCA_DOOR"].split("//")[1]
+    user, gateway = f"u{site}", os.environ["FOFOCA_DOOR"].split("//")[1]
     named = {"Host": f"{user}.example", "X-User": user, "X-Backend": f"b:u:{user}:1", "X-Application": "php"}
-    return get(door, "/", named)
+    return get(gateway, "/", named)
 
 
 def memory_mib(roots: list[int]) -> int:
@@ -170,7 +170,9 @@ def memory_mib(roots: list[int]) -> int:
 def kernel_mib() -> int:
     lines = Path("/proc/meminfo").read_text().splitlines()
     zram = sum(int(each.read_text().split()[2]) for each in Path("/sys/block").glob("zram*/mm_stat"))
-    return (sum(int(line.split()[1]) for line in lines if line.split(":")[0] in KERNELS) >> 10) + (zram >> 20)
+    return (sum(int(line.split()[1]) for line in lines if line.split(":")[0] in KERNEL_MEMORY_FIELDS) >> 10) + (
+        zram >> 20
+    )
 
 
 def settled_kernel_mib() -> int:
@@ -183,17 +185,17 @@ def settled_kernel_mib() -> int:
             return before
 
 
-def fofoca(*words: str, given: str = "") -> str:
-    return subprocess.run([FOFOCA, *words], check=True, input=given, stdout=subprocess.PIPE, text=True).stdout
+def fofoca(*words: str, stdin: str = "") -> str:
+    return subprocess.run([FOFOCA, *words], check=True, input=stdin, stdout=subprocess.PIPE, text=True).stdout
 
 
 @contextmanager
-def a_lab(memory: str) -> Iterator[None]:
+def php_lab(memory: str) -> Iterator[None]:
     """A node of one's own, with addresses for all that it can hold, and PHP as an image."""
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         catalogue, root = (
-            Path(folder) / "applications.toml",
-            Path(os.environ.get("DENSITY_ROOTFS", f"{folder}/php.tar")),
+            Path(directory) / "applications.toml",
+            Path(os.environ.get("DENSITY_ROOTFS", f"{directory}/php.tar")),
         )
         if not root.exists():  # the file that DENSITY_ROOTFS names is made once, and kept
             subprocess.run(
@@ -203,7 +205,7 @@ def a_lab(memory: str) -> Iterator[None]:
         try:
             fofoca("lab", "up", "--nodes", "1", "--memory", memory, "--catalogue", str(catalogue))
             fofoca("lab", "kill", "n1")
-            config = Path(json.loads((layout.state_folder() / "lab.json").read_text())["nodes"][0]["config"])
+            config = Path(json.loads((layout.state_directory() / "lab.json").read_text())["nodes"][0]["config"])
             text = config.read_text().replace(layout.container_subnet(1), NETWORK)
             config.write_text(text.replace(f'bridge = "{layout.CONTAINERS_BRIDGE}"\n', ""))
             fofoca("lab", "start", "n1")
@@ -213,54 +215,56 @@ def a_lab(memory: str) -> Iterator[None]:
             fofoca("lab", "down")
 
 
-def ours(sites: int, plan: Visits, memory: str) -> Seen:
+def measure_fofoca(sites: int, plan: Visits, memory: str) -> Measurement:
     kernel = kernel_mib()
-    with a_lab(memory):
+    with php_lab(memory):
         client = [sys.executable, __file__, "--client"]
-        times = json.loads(fofoca("lab", "exec", "n1", "--", *client, given=json.dumps([sites, plan])))
+        times = json.loads(fofoca("lab", "exec", "n1", "--", *client, stdin=json.dumps([sites, plan])))
         phases = Counter(site["phase"] for site in json.loads(fofoca("site", "ls", "--json")))
         print(f"sites at the end: {dict(phases)}", file=sys.stderr)
-        return Seen(times, memory_mib(cleanup.keepers()), kernel_mib() - kernel, phases.total() - phases["asleep"])
+        return Measurement(
+            times, memory_mib(cleanup.host_process_pids()), kernel_mib() - kernel, phases.total() - phases["asleep"]
+        )
 
 
-def pools(sites: int, plan: Visits) -> Seen:
+def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
     """The same visits to PHP-FPM behind nginx."""
-    kernel, folder = settled_kernel_mib(), Path(tempfile.mkdtemp(prefix="density."))
-    folder.chmod(0o755)
-    (folder / "index.php").write_text(PAGE)
+    kernel, directory = settled_kernel_mib(), Path(tempfile.mkdtemp(prefix="density."))
+    directory.chmod(0o755)
+    (directory / "index.php").write_text(PAGE)
     pool = (
         "[u{0}]\nuser = nobody\nlisten = {1}/{0}.sock\nlisten.mode = 0666\npm = ondemand\npm.max_children = 2\n"
         "pm.process_idle_timeout = {2:g}s\nphp_admin_value[memory_limit] = 256M\n"
     )
-    text = "".join(pool.format(site, folder, IDLE_S) for site in range(sites))
-    (folder / "fpm.conf").write_text(f"[global]\nerror_log = {folder}/log\ndaemonize = no\n{text}")
-    php = f"fastcgi_pass unix:{folder}/$arg_s.sock; fastcgi_param SCRIPT_FILENAME {folder}/index.php;"
+    text = "".join(pool.format(site, directory, IDLE_S) for site in range(sites))
+    (directory / "fpm.conf").write_text(f"[global]\nerror_log = {directory}/log\ndaemonize = no\n{text}")
+    php = f"fastcgi_pass unix:{directory}/$arg_s.sock; fastcgi_param SCRIPT_FILENAME {directory}/index.php;"
     php += " fastcgi_read_timeout 4s;"  # now and then a pool misses a request; memory is taken before workers end
     server = f"listen 127.0.0.1:8099; location / {{ {php} fastcgi_param REQUEST_METHOD GET; }}"
-    (folder / "nginx.conf").write_text(
-        f"daemon off; pid {folder}/pid; error_log {folder}/errors; events {{}}\n"
+    (directory / "nginx.conf").write_text(
+        f"daemon off; pid {directory}/pid; error_log {directory}/errors; events {{}}\n"
         f"http {{ access_log off; server {{ {server} }} }}\n"
     )
     program = next(each for each in Path("/usr/sbin").glob("php-fpm*"))
-    fpm = subprocess.Popen([str(program), "-y", str(folder / "fpm.conf"), "-R"])
-    nginx = subprocess.Popen(["/usr/sbin/nginx", "-p", str(folder), "-c", str(folder / "nginx.conf")])
+    fpm = subprocess.Popen([str(program), "-y", str(directory / "fpm.conf"), "-R"])
+    nginx = subprocess.Popen(["/usr/sbin/nginx", "-p", str(directory), "-c", str(directory / "nginx.conf")])
     try:
-        while not (folder / f"{sites - 1}.sock").exists():
+        while not (directory / f"{sites - 1}.sock").exists():
             if fpm.poll() is not None:
                 raise SystemExit(f"{program} exited with status {fpm.returncode}.")
             time.sleep(0.1)
         time.sleep(1)
         times = visit(sites, plan, lambda site: get("127.0.0.1:8099", f"/?s={site}", {}))
         up = len(psutil.Process(fpm.pid).children())
-        return Seen(times, memory_mib([fpm.pid, nginx.pid]), kernel_mib() - kernel, up)
+        return Measurement(times, memory_mib([fpm.pid, nginx.pid]), kernel_mib() - kernel, up)
     finally:
         for process in (nginx, fpm):
             process.terminate()
             process.wait()
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
-def summary(seen: Seen, sites: int) -> dict[str, Any]:
+def summary(seen: Measurement, sites: int) -> dict[str, Any]:
     times = {kind: sorted(each) for kind, each in sorted(seen.times_ms.items())}
     at = {kind: [round(each[(len(each) - 1) * p // 100], 1) for p in PERCENTILES] for kind, each in times.items()}
     gib = max(1, seen.processes_mib + seen.kernel_mib) / 1024
@@ -275,20 +279,21 @@ def summary(seen: Seen, sites: int) -> dict[str, Any]:
     }
 
 
-def show(name: str, told: dict[str, Any]) -> None:
+def show(name: str, results: dict[str, Any]) -> None:
     print(
-        f"{name}: {told['processes_mib']} MiB in processes, {told['kernel_mib']} MiB in the kernel, {told['up']} "
+        f"{name}: {results['processes_mib']} MiB in processes, {results['kernel_mib']} MiB in the kernel, "
+        f"{results['up']} "
         "sites up"
     )
-    print(f"  {told['sites_per_gib']} sites per GiB, {told['up_per_gib']} of them up")
-    for kind, ms in told["first_byte_ms"].items():
-        print(f"  {kind:<16}{told['visits'][kind]:>6} times {ms}", flush=True)
+    print(f"  {results['sites_per_gib']} sites per GiB, {results['up_per_gib']} of them up")
+    for kind, ms in results["first_byte_ms"].items():
+        print(f"  {kind:<16}{results['visits'][kind]:>6} times {ms}", flush=True)
 
 
 def main() -> None:
     if sys.argv[1:] == ["--client"]:
         sites, plan = json.load(sys.stdin)
-        print(json.dumps(visit(sites, plan, through_the_door)))
+        print(json.dumps(visit(sites, plan, request_via_gateway)))
         return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trace", type=Path, metavar="FILE")
@@ -298,17 +303,20 @@ def main() -> None:
     parser.add_argument("--for", dest="for_s", type=float, default=60.0)
     parser.add_argument("--only", choices=("fofoca", "php-fpm"))
     parser.add_argument("--json", action="store_true")
-    asked, rng = parser.parse_args(), random.Random(1)
-    offered = recorded(asked.trace, asked.sites, rng) if asked.trace else zipf(asked.sites, rng)
-    plan = thinned(offered, asked.awake, asked.for_s, rng)
-    rivals = {"fofoca": lambda: ours(asked.sites, plan, asked.memory), "php-fpm": lambda: pools(asked.sites, plan)}
-    told = ((name, summary(run(), asked.sites)) for name, run in rivals.items() if asked.only in (None, name))
-    if asked.json:
-        print(json.dumps(dict(told), indent=2))
+    options, rng = parser.parse_args(), random.Random(1)
+    offered = read_visits(options.trace, options.sites, rng) if options.trace else zipf(options.sites, rng)
+    plan = sample_visits(offered, options.awake, options.for_s, rng)
+    systems = {
+        "fofoca": lambda: measure_fofoca(options.sites, plan, options.memory),
+        "php-fpm": lambda: measure_php_fpm(options.sites, plan),
+    }
+    results = ((name, summary(run(), options.sites)) for name, run in systems.items() if options.only in (None, name))
+    if options.json:
+        print(json.dumps(dict(results), indent=2))
         return
-    met = len({site for _, site in plan})
-    print(f"{len(plan)} visits to {met} sites; time to first byte in ms: p50, p95, p99 and maximum")
-    for name, each in told:
+    visited = len({site for _, site in plan})
+    print(f"{len(plan)} visits to {visited} sites; time to first byte in ms: p50, p95, p99 and maximum")
+    for name, each in results:
         show(name, each)
 
 

@@ -17,24 +17,24 @@ import urllib.request
 from collections import Counter
 from typing import Any
 
-DOOR = os.environ["FOFOCA_DOOR"].removeprefix("http://")
+GATEWAY = os.environ["FOFOCA_DOOR"].removeprefix("http://")
 USERS = 4
 TIMEOUT_S = 60.0
 SETTLE_S = 0.6
 IDLE_MINUTES = "0.005"
 
 
-def ask(key: str, door: str = DOOR, idle: str = "60") -> tuple[int, float, dict[str, str]]:
+def request_site(key: str, gateway: str = GATEWAY, idle: str = "60") -> tuple[int, float, dict[str, str]]:
     """Return status, milliseconds from before connecting to the whole answer, and headers."""
     fields = {"Host": f"site{key.replace(':', '-')}.example", "X-Backend": key, "X-User": key.split(":")[2],
               "X-Application": "demo;port=8080", "X-Idle-Timeout": idle}  # fmt: skip
     began = time.perf_counter()
-    connection = http.client.HTTPConnection(door, timeout=TIMEOUT_S)
+    connection = http.client.HTTPConnection(gateway, timeout=TIMEOUT_S)
     try:
         connection.request("GET", "/", headers=fields)
-        answer = connection.getresponse()
-        answer.read()
-        return answer.status, (time.perf_counter() - began) * 1000, {k.lower(): v for k, v in answer.getheaders()}
+        response = connection.getresponse()
+        response.read()
+        return response.status, (time.perf_counter() - began) * 1000, {k.lower(): v for k, v in response.getheaders()}
     finally:
         connection.close()
 
@@ -43,11 +43,11 @@ def api(method: str, path: str) -> Any:
     """Call the node's API."""
     request = urllib.request.Request(os.environ["FOFOCA_API"] + path, method=method)
     request.add_header("Authorization", f"Bearer {os.environ['FOFOCA_TOKEN']}")
-    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-        return json.loads(answer.read() or b"null")
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+        return json.loads(response.read() or b"null")
 
 
-def until_phase(key: str, phase: str) -> None:
+def wait_for_phase(key: str, phase: str) -> None:
     for _ in range(3000):
         if api("GET", f"/v1/sites/{key}")["phase"] == phase:
             return
@@ -63,7 +63,7 @@ def cold_spans(rounds: int) -> list[tuple[float, float]]:
     spans = []
     for number in range(1, rounds + 1):
         key = f"b:u:cold{number % USERS}:{number}"
-        status, took_ms, headers = ask(key)
+        status, took_ms, headers = request_site(key)
         end_s = time.monotonic()
         assert (status, headers.get("x-fofoca-cold-start")) == (200, "1"), (status, headers)
         spans.append((end_s - took_ms / 1000, end_s))
@@ -75,38 +75,38 @@ def cold_spans(rounds: int) -> list[tuple[float, float]]:
 def thaw(rounds: int) -> list[float]:
     times = []
     for number in range(rounds + 1):
-        status, took_ms, headers = ask("b:u:thaw:1", idle=IDLE_MINUTES)
+        status, took_ms, headers = request_site("b:u:thaw:1", idle=IDLE_MINUTES)
         assert (status, headers.get("x-fofoca-cold-start")) == (200, "1"), (status, headers)
         if number:  # the first one starts it
             times.append(took_ms)
-        until_phase("b:u:thaw:1", "frozen")
+        wait_for_phase("b:u:thaw:1", "frozen")
     api("DELETE", "/v1/sites/b:u:thaw:1")
     return times
 
 
 def at_once(count: int) -> dict[str, Any]:
-    doors = os.environ["FOFOCA_DOORS"].split(",")
+    gateways = os.environ["FOFOCA_DOORS"].split(",")
     keys = [f"b:u:crowd{number % USERS}:{number + 1}" for number in range(count)]
-    answers: list[tuple[str, float]] = []
+    responses: list[tuple[str, float]] = []
     barrier = threading.Barrier(count)
 
-    def one(number: int) -> None:
+    def send_request(number: int) -> None:
         barrier.wait()
         try:
-            status, took_ms, _ = ask(keys[number], doors[number % len(doors)])
-            answers.append((str(status), took_ms))
+            status, took_ms, _ = request_site(keys[number], gateways[number % len(gateways)])
+            responses.append((str(status), took_ms))
         except (OSError, http.client.HTTPException) as error:
-            answers.append((repr(error), 0.0))
+            responses.append((repr(error), 0.0))
 
-    threads = [threading.Thread(target=one, args=(number,)) for number in range(count)]
+    threads = [threading.Thread(target=send_request, args=(number,)) for number in range(count)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     for key in keys:
         api("DELETE", f"/v1/sites/{key}")
-    times = [took_ms for status, took_ms in answers if status == "200"]
-    return {"answers": Counter(status for status, _ in answers), "times_ms": times}
+    times = [took_ms for status, took_ms in responses if status == "200"]
+    return {"answers": Counter(status for status, _ in responses), "times_ms": times}
 
 
 if __name__ == "__main__":

@@ -20,14 +20,14 @@ from pathlib import Path
 
 import trio
 
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.proxy.server import serve
 from scheduler.model.site import Site, SitePhase, SiteView
 
 HOST = "bench.example"
 REQUEST = f"GET /page?a=b HTTP/1.1\r\nHost: {HOST}\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n".encode()
-ANSWER = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\nhello"
+RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\nhello"
 
 NGINX = """daemon off; pid {folder}/pid; worker_processes 1; events {{ worker_connections 1024; }}
 http {{ access_log off; {places}
@@ -55,7 +55,7 @@ class OneSite:
     def __init__(self, port: int) -> None:
         self._view = SiteView("b:u:bench:1", "bench", SitePhase.AWAKE, "n1", (HOST,), port=port, address="127.0.0.1")
 
-    async def want(self, site: Site, wait_s: float) -> SiteView:
+    async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
         return self._view
 
     async def wake(self, key: str, wait_s: float) -> SiteView:
@@ -64,7 +64,7 @@ class OneSite:
     async def find(self, host: str) -> tuple[SiteView, ...]:
         return (self._view,)
 
-    def remembered(self, key: str) -> SitePhase | None:
+    def cached_phase(self, key: str) -> SitePhase | None:
         return SitePhase.AWAKE
 
     def began(self, view: SiteView) -> None:
@@ -73,31 +73,35 @@ class OneSite:
     def ended(self, view: SiteView) -> None:
         """Need no count."""
 
-    async def unready(self, key: str, keeper: str, why: str) -> SiteView:
+    async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
         return self._view
 
 
 @contextmanager
-def all_of_them() -> Iterator[dict[str, int]]:
+def run_proxies() -> Iterator[dict[str, int]]:
     """Run every way there is here; yield the ports by name."""
-    backend, door, nginx, haproxy = _free_ports(4)
+    backend, gateway, nginx, haproxy = _free_ports(4)
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fofoca-bench.")))
-        ports = {"direct": backend, "fofoca": door}
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fofoca-bench.")))
+        ports = {"direct": backend, "fofoca": gateway}
         commands = [[sys.executable, __file__, "backend", str(backend), "0"],
-                    [sys.executable, __file__, "door", str(door), str(backend)]]  # fmt: skip
+                    [sys.executable, __file__, "door", str(gateway), str(backend)]]  # fmt: skip
         if program := shutil.which("nginx", path="/usr/sbin:/usr/bin"):
-            places = "".join(
-                f"{each}_temp_path {folder};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+            temp_paths = "".join(
+                f"{each}_temp_path {directory};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
             )
-            (folder / "nginx.conf").write_text(NGINX.format(folder=folder, places=places, port=nginx, backend=backend))
-            commands.append([program, "-p", str(folder), "-e", f"{folder}/errors", "-c", f"{folder}/nginx.conf"])
+            (directory / "nginx.conf").write_text(
+                NGINX.format(folder=directory, places=temp_paths, port=nginx, backend=backend)
+            )
+            commands.append(
+                [program, "-p", str(directory), "-e", f"{directory}/errors", "-c", f"{directory}/nginx.conf"]
+            )
             ports["nginx"] = nginx
         if program := shutil.which("haproxy", path="/usr/sbin:/usr/bin"):
-            (folder / "haproxy.cfg").write_text(HAPROXY.format(port=haproxy, backend=backend))
-            commands.append([program, "-db", "-q", "-f", f"{folder}/haproxy.cfg"])
+            (directory / "haproxy.cfg").write_text(HAPROXY.format(port=haproxy, backend=backend))
+            commands.append([program, "-db", "-q", "-f", f"{directory}/haproxy.cfg"])
             ports["haproxy"] = haproxy
-        folder.chmod(0o755)
+        directory.chmod(0o755)
         for command in commands:
             process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
             stack.callback(process.wait)
@@ -107,22 +111,22 @@ def all_of_them() -> Iterator[dict[str, int]]:
         yield ports
 
 
-def once(connection: socket.socket) -> float:
+def time_request(connection: socket.socket) -> float:
     """Send one request over a connection; return the milliseconds until its answer is whole."""
     began = time.perf_counter()
     _exchange(connection)
     return (time.perf_counter() - began) * 1000
 
 
-def anew(port: int) -> float:
+def time_new_connection(port: int) -> float:
     """Send one request over a connection of its own; return the milliseconds, connecting included."""
     began = time.perf_counter()
-    with open_to(port) as connection:
+    with connect(port) as connection:
         _exchange(connection)
         return (time.perf_counter() - began) * 1000
 
 
-def open_to(port: int) -> socket.socket:
+def connect(port: int) -> socket.socket:
     """Return a connection."""
     connection = socket.create_connection(("127.0.0.1", port))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -150,7 +154,7 @@ def _free_ports(count: int) -> list[int]:
 def _wait_for(port: int) -> None:
     for _ in range(1000):
         try:
-            open_to(port).close()
+            connect(port).close()
         except OSError:
             time.sleep(0.02)
         else:
@@ -167,17 +171,17 @@ async def _backend(stream: trio.SocketStream) -> None:
                 if not piece:
                     return
                 head += piece
-            await stream.send_all(ANSWER)
+            await stream.send_all(RESPONSE)
     except trio.BrokenResourceError:
         return
 
 
 def main() -> None:
-    what, port, backend = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    if what == "backend":
+    role, port, backend = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    if role == "backend":
         trio.run(trio.serve_tcp, _backend, port)
     else:
-        trio.run(serve, ("127.0.0.1", port), DoorSection(), OneSite(backend), Catalogue())
+        trio.run(serve, ("127.0.0.1", port), GatewaySection(), OneSite(backend), Catalogue())
 
 
 if __name__ == "__main__":

@@ -35,14 +35,14 @@ def free_port() -> int:
 class Agent:
     """One agent, and what its process costs."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.api, gossip = free_port(), free_port()
-        self.config, catalogue = folder / "agent.toml", folder / "apps.toml"
+        self.config, catalogue = directory / "agent.toml", directory / "apps.toml"
         catalogue.write_text(
             '[app.rest]\nimage = ""\nport = 9\ncommand = ["/bin/sleep", "1000"]\nmemory = "1M"\ncpu = "1m"\n'
         )
         self.config.write_text(
-            f'[node]\nname = "n1"\ndata_dir = "{folder}/data"\n[gossip]\nport = {gossip}\n[api]\nport = {self.api}\n'
+            f'[node]\nname = "n1"\ndata_dir = "{directory}/data"\n[gossip]\nport = {gossip}\n[api]\nport = {self.api}\n'
             f'[runtime]\nkind = "process"\n[door]\nsites_per_user_max = 1000000\n'
             f'catalogue = "{catalogue}"\n'
         )
@@ -54,7 +54,7 @@ class Agent:
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:
             try:
-                self.ask("GET", "/v1/version")
+                self.request("GET", "/v1/version")
             except OSError:
                 time.sleep(0.1)
             else:
@@ -65,14 +65,14 @@ class Agent:
         self.process.terminate()
         self.process.wait(30)
 
-    def ask(self, method: str, path: str, body: object = None) -> Any:
+    def request(self, method: str, path: str, body: object = None) -> Any:
         connection = http.client.HTTPConnection("127.0.0.1", self.api, timeout=60)
         connection.request(method, path, None if body is None else json.dumps(body))
-        answer = connection.getresponse()
-        text = answer.read()
+        response = connection.getresponse()
+        text = response.read()
         connection.close()
-        if answer.status >= 300:
-            raise SystemExit(f"{method} {path}: {answer.status} {text.decode()}")
+        if response.status >= 300:
+            raise SystemExit(f"{method} {path}: {response.status} {text.decode()}")
         return json.loads(text)
 
     def memory_mib(self) -> float:
@@ -84,7 +84,7 @@ class Agent:
         return (int(words[11]) + int(words[12])) / 100
 
 
-class Rest(NamedTuple):
+class IdleUsage(NamedTuple):
     """What an agent takes while nobody asks for anything."""
 
     memory_mib: float
@@ -94,37 +94,37 @@ class Rest(NamedTuple):
         return f"{self.memory_mib:.1f} MiB, {self.cpu_percent:.2f} % of a core"
 
 
-def at_rest(agent: Agent, rest_s: float) -> Rest:
+def measure_idle(agent: Agent, rest_s: float) -> IdleUsage:
     time.sleep(SETTLE_S)
     before, began = agent.cpu_s(), time.monotonic()
     time.sleep(rest_s)
-    return Rest(agent.memory_mib(), 100 * (agent.cpu_s() - before) / (time.monotonic() - began))
+    return IdleUsage(agent.memory_mib(), 100 * (agent.cpu_s() - before) / (time.monotonic() - began))
 
 
-def make(agent: Agent, number: int) -> None:
+def define_site(agent: Agent, number: int) -> None:
     key = f"b:u:u{number % 50}:{number // 50 + 1}"
-    agent.ask("POST", "/v1/sites?asleep=1", {"backend": key, "user": f"u{number % 50}", "application": "rest",
+    agent.request("POST", "/v1/sites?asleep=1", {"backend": key, "user": f"u{number % 50}", "application": "rest",
                                     "domains": [f"site{number}.br"]})  # fmt: skip
 
 
-def measure(count: int, rest_s: float = REST_S) -> tuple[Rest, Rest]:
+def measure(count: int, rest_s: float = REST_S) -> tuple[IdleUsage, IdleUsage]:
     """Return what an agent takes without sites, and with so many that sleep."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        with Agent(folder) as agent:
-            without = at_rest(agent, rest_s)
+        directory = Path(name)
+        with Agent(directory) as agent:
+            without = measure_idle(agent, rest_s)
             began = time.monotonic()
             with ThreadPoolExecutor(AT_ONCE) as pool:
-                list(pool.map(lambda number: make(agent, number), range(count)))
+                list(pool.map(lambda number: define_site(agent, number), range(count)))
             print(f"{count} sites were defined in {time.monotonic() - began:.1f} s", file=sys.stderr)
-        with Agent(folder) as agent:
-            sites = agent.ask("GET", "/v1/sites")
+        with Agent(directory) as agent:
+            sites = agent.request("GET", "/v1/sites")
             if [site["phase"] for site in sites] != ["asleep"] * count:
                 raise SystemExit(
                     f"Expected {count} sleeping sites, but found {len(sites)} sites in the phases "
                     f"{sorted(set(site['phase'] for site in sites))}."
                 )
-            return without, at_rest(agent, rest_s)
+            return without, measure_idle(agent, rest_s)
 
 
 def main(count: int) -> None:

@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 AGENT = Path(__file__).resolve().with_name("agent.py")
-RIVALS = ("kinship", "serf")
+OTHER_SYSTEMS = ("kinship", "serf")
 # (label, path into a result, digits)
 ROWS = (
     ("formation, last start to all, s", ("form", "last_spawn_to_all"), 2),
@@ -48,12 +48,12 @@ def parse() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--harness", type=Path, default=os.environ.get("FOFOCA_BENCH"))
     parser.add_argument("--kinship-python", default=sys.executable)
     parser.add_argument("--n", type=int, nargs="+", default=[10, 30, 60])
-    parser.add_argument("--systems", nargs="+", default=["fofoca", *RIVALS], choices=["fofoca", *RIVALS])
+    parser.add_argument("--systems", nargs="+", default=["fofoca", *OTHER_SYSTEMS], choices=["fofoca", *OTHER_SYSTEMS])
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
-    arguments, passed_on = parser.parse_known_args()
+    arguments, harness_arguments = parser.parse_known_args()
     if arguments.harness is None or not (Path(arguments.harness) / "run.sh").exists():
         parser.error("Set --harness or FOFOCA_BENCH to the directory that contains run.sh and agentbench.py.")
-    return arguments, passed_on
+    return arguments, harness_arguments
 
 
 def command_of(system: str, harness: Path, kinship_python: str) -> str:
@@ -69,17 +69,17 @@ def command_of(system: str, harness: Path, kinship_python: str) -> str:
 def compile_sources() -> None:
     """As an installation does: sixty agents must not compile a checkout sixty times (rivals come compiled)."""
     root = AGENT.parents[2]
-    for folder in ("cluster", "node", "benchmarks/gossip"):
-        compileall.compile_dir(root / folder, quiet=1)
+    for package in ("cluster", "node", "benchmarks/gossip"):
+        compileall.compile_dir(root / package, quiet=1)
 
 
-def measure(system: str, count: int, arguments: argparse.Namespace, passed_on: list[str]) -> dict[str, object]:
+def measure(system: str, count: int, arguments: argparse.Namespace, harness_arguments: list[str]) -> dict[str, object]:
     """Run one system once; an empty result when its run failed."""
     harness = Path(arguments.harness).resolve()
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory) / "result.json"
         command = [str(harness / "run.sh"), "--sut", command_of(system, harness, arguments.kinship_python)]
-        command += ["--n", str(count), "--out", str(out), *passed_on]
+        command += ["--n", str(count), "--out", str(out), *harness_arguments]
         environment = {**os.environ, "PYTHON": arguments.kinship_python}
         done = subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=False)
         if done.returncode or not out.exists():
@@ -111,12 +111,12 @@ def table(results: dict[str, dict[str, object]]) -> str:
 
 def main() -> None:
     """Measure every system at every size."""
-    arguments, passed_on = parse()
+    arguments, harness_arguments = parse()
     compile_sources()
     results: dict[str, dict[str, object]] = {}
     for count in arguments.n:
         for system in arguments.systems:
-            results[f"{system} {count}"] = measure(system, count, arguments, passed_on)
+            results[f"{system} {count}"] = measure(system, count, arguments, harness_arguments)
             if not arguments.json:
                 print(f"{system} {count}: done", file=sys.stderr, flush=True)
     if arguments.json:

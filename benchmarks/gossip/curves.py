@@ -12,15 +12,15 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
 from goals import Goal
 
-AIM, ORDINARY = 10_000, 1_000
-MISS_MAX = 0.5
+TARGET_NODES, TYPICAL_NODES = 10_000, 1_000
+FIT_ERROR_MAX = 0.5
 """A curve that misses a measured figure by more of it foretells nothing."""
 CURVES = {"a + b log n": math.log, "a + b n": float}
 
 Row = dict[str, Any]
 
 
-def continued(rows: Sequence[Row], figure: str) -> list[tuple[float, float, str]]:
+def extrapolate(rows: Sequence[Row], figure: str) -> list[tuple[float, float, str]]:
     """Return (by how much of a figure it misses the measured ones at most, the figure at 10,000 nodes, its name) of
     each curve through the measured sizes, fitted by least squares; the closest first.
     """
@@ -28,10 +28,10 @@ def continued(rows: Sequence[Row], figure: str) -> list[tuple[float, float, str]
     for name, scale in CURVES.items():
         sizes, figures = [scale(row["nodes"]) for row in rows], [row[figure] for row in rows]
         slope, base = statistics.linear_regression(sizes, figures)
-        miss = max(
+        fit_error = max(
             abs(base + slope * size - value) / max(value, 1e-9) for size, value in zip(sizes, figures, strict=True)
         )
-        curves.append((miss, max(0.0, base + slope * scale(AIM)), name))
+        curves.append((fit_error, max(0.0, base + slope * scale(TARGET_NODES)), name))
     return sorted(curves)
 
 
@@ -43,23 +43,23 @@ def goals_by_curve(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator
     for figure, bound in bounds.items():
         known = [row for row in rows if row.get(figure) is not None]
         if len(known) > 2:
-            (miss, value, name), (_, other, other_name) = continued(known, figure)
-            if miss > MISS_MAX:
+            (fit_error, value, name), (_, other, other_name) = extrapolate(known, figure)
+            if fit_error > FIT_ERROR_MAX:
                 worst = max(known, key=lambda row: row[figure])
-                how = (
+                basis = (
                     f"worst measurement, at {worst['nodes']:,} nodes; no curve fits, so there is no extrapolation to "
                     "10,000"
                 )
-                yield Goal(figure, worst[figure], bound, how)
+                yield Goal(figure, worst[figure], bound, basis)
                 continue
-            how = f"extrapolated by {name}, with a fit error of up to {miss:.0%}; {other_name} gives {other:.3g}"
-            yield Goal(f"{figure} at {AIM:,} nodes", value, bound, how)
+            basis = f"extrapolated by {name}, with a fit error of up to {fit_error:.0%}; {other_name} gives {other:.3g}"
+            yield Goal(f"{figure} at {TARGET_NODES:,} nodes", value, bound, basis)
 
 
 def goals_at(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator[Goal]:
     """Yield what was measured of a node among 1,000, if that is one of the sizes."""
     for row in rows:
-        if row["nodes"] == ORDINARY:
+        if row["nodes"] == TYPICAL_NODES:
             yield from (
-                Goal(f"{name} at {ORDINARY:,} nodes", row[name], bound, "target") for name, bound in bounds.items()
+                Goal(f"{name} at {TYPICAL_NODES:,} nodes", row[name], bound, "target") for name, bound in bounds.items()
             )

@@ -40,7 +40,7 @@ class TimedNode(SimNode):
             if due_s <= self.world.kernel.now:
                 self.perform(self.meter.run(self.machine.handle_timer, self.world.kernel.now))
             else:
-                self._plan()
+                self._arm_timer()
 
 
 class TimedWorld(GossipWorld):

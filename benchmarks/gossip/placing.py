@@ -12,7 +12,7 @@ import random
 import time
 
 from scheduler import SchedulerConfig
-from scheduler.core.report_interval import busy_s
+from scheduler.core.report_interval import busy_interval_s
 from scheduler.model.codec import decode
 from scheduler.model.events import Event, SubmitJob
 from scheduler.model.job import ArrayRange, JobSpec
@@ -45,7 +45,7 @@ class Placing(Machines):
         ]
         super().__init__(hosts, [host.name for host in hosts[:known]], Links())
         self.leader, *self.homes = self.listeners
-        self.stale_s = min(STALE_S_MAX, busy_s(config, nodes))
+        self.stale_s = min(STALE_S_MAX, busy_interval_s(config, nodes))
 
     def play(self) -> tuple[float, float]:
         """Fill the nodes, let what is known of them get old, and count: refusals a placement, and the leader's share of

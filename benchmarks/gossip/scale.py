@@ -53,7 +53,7 @@ from scheduler.executor.reporting import NodeReporter
 from scheduler.model.actions import Publish, Send
 from scheduler.model.codec import encode
 from scheduler.model.events import GossipReceived, MemberUp, MessagesReceived, ResourcesMeasured, Timer
-from scheduler.model.gossip import HEARD_KEYS
+from scheduler.model.gossip import SCHEDULER_KEYS
 from scheduler.model.messages import SyncDone
 from scheduler.model.resources import Resources
 from scheduler.overcommit.node import Claim, NodeOvercommit
@@ -63,7 +63,7 @@ from scheduler.placement.score import POLICIES
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.shared import Shared
 from scheduler.settings.store import ClusterSettings
-from sim.gossip.converged import acquaint
+from sim.gossip.converged import converge
 from sim.gossip.world import SimNode
 from sim.kernel import Kernel
 from sim.network import Link, Network
@@ -74,7 +74,7 @@ from goals import as_json, show
 HOST = Resources(64_000, 256 << 30)
 TASK = Claim(Resources(8_000, 32 << 30))
 LABELS = (("arch", "x86_64"), ("kernel", "6.1.0"), ("runtime", "lxc"), ("zone", "a"))
-LISTENERS, LOST, ELECTED_S, WARM_S, CRASH_S, KNOWN_MAX_S = 3, 10, 1.0, 2.0, 0.1, 30.0
+LISTENERS, LOST, ELECTED_S, WARM_S, CRASH_S, DETECTION_MAX_S = 3, 10, 1.0, 2.0, 0.1, 30.0
 UNIX_S = 1_800_000_000
 MEASURED_GOALS = {"cpu_percent": 1.0, "sent_bytes_s": 10_000, "heard_bytes_s": 10_000}
 """At 1,000 nodes."""
@@ -125,19 +125,19 @@ class Reporting:
             self.capacity.release(self.tasks)
         self.reporter.push()
 
-    def ring(self, now: float) -> list[Any]:
+    def run_timers(self, now: float) -> list[Any]:
         """Do what is due."""
-        return self.step(now, lambda fx: self._ring(fx, self.timers.mark))
+        return self.step(now, lambda fx: self._on_timer(fx, self.timers.mark))
 
-    def _ring(self, fx: Effects, mark: int) -> None:
+    def _on_timer(self, fx: Effects, mark: int) -> None:
         while (key := self.timers.pop_due(fx.now, mark)) is not None:
             if key[0] == "report":
                 self.reporter.on_timer(fx)
 
-    def step(self, now: float, what: Callable[[Effects], None]) -> list[Any]:
+    def step(self, now: float, handler: Callable[[Effects], None]) -> list[Any]:
         """Handle one event as the whole machine does."""
         fx = Effects(now)
-        what(fx)
+        handler(fx)
         self.reporter.flush(fx)
         return fx.outcome().actions
 
@@ -157,11 +157,11 @@ class Cluster:
             self.gossip.add(name)
         self.reporting = [Reporting(self, node, at + 1) for at, node in enumerate(self.gossip.nodes.values())]
         self.listening = {name: self._listener(name) for name in self.names[:LISTENERS]}
-        self.heard, self.pushed = Meter(), Meter()
+        self.gossip_meter, self.pushed = Meter(), Meter()
         self.sent_to_leader = [0, 0]
-        self.words = 0
+        self.reports = 0
         self.crashed: dict[str, float] = {}
-        self.knew_s: list[float] = []
+        self.detection_s: list[float] = []
 
     def _common_view(self) -> ClusterView:
         view = ClusterView(self.names[0], 1, POLICIES[self.config.policy], self.config.near_equal_permille)
@@ -188,9 +188,9 @@ class Cluster:
         pace_s = max(10.0, len(nodes) / self.config.reports_per_second)
         states = []
         for each in self.reporting:
-            self._live(each, -pace_s * self.rng.random())
+            self._simulate_history(each, -pace_s * self.rng.random())
             states.append((each.node.name, each.node.machine._core.store.entries(each.node.name)))
-        acquaint([node.machine for node in nodes])
+        converge([node.machine for node in nodes])
         for node in nodes:
             node.machine._core.deltas.__init__()
         for name, machine in self.listening.items():
@@ -199,7 +199,7 @@ class Cluster:
                     if other != name:
                         machine.handle(0.0, GossipReceived(other, entry.key, entry.value))
         for each in self.reporting:
-            self._plan(each)
+            self._arm_timer(each)
         self.kernel.at(ELECTED_S, self._elect)
 
     def _elect(self) -> None:
@@ -210,7 +210,7 @@ class Cluster:
         for name in self.names:
             leader.handle(self.kernel.now, MessagesReceived(name, done))
 
-    def _live(self, each: Reporting, began_s: float) -> None:
+    def _simulate_history(self, each: Reporting, began_s: float) -> None:
         """Let a node begin some time ago: by now it may have news that its pace keeps it from telling yet."""
         actions, changes_s = each.measure(began_s), began_s + self.rng.expovariate(self.busy)
         while True:
@@ -221,7 +221,7 @@ class Cluster:
             if min(changes_s, math.inf if due_s is None else due_s) >= 0:
                 break
             if due_s is not None and due_s <= changes_s:
-                actions = each.ring(due_s)
+                actions = each.run_timers(due_s)
             else:
                 actions = each.change(changes_s)
                 changes_s += self.rng.expovariate(self.busy)
@@ -229,29 +229,29 @@ class Cluster:
 
     def _change(self, each: Reporting) -> None:
         if each.node.running:
-            self._carry_out(each, each.change(self.kernel.now))
+            self._execute(each, each.change(self.kernel.now))
             self.kernel.after(self.rng.expovariate(self.busy), self._change, each)
 
-    def _ring(self, each: Reporting) -> None:
+    def _on_timer(self, each: Reporting) -> None:
         due_s = each.timers.next()
         if each.node.running and due_s is not None and due_s <= self.kernel.now:
-            self._carry_out(each, each.ring(self.kernel.now))
+            self._execute(each, each.run_timers(self.kernel.now))
 
-    def _plan(self, each: Reporting) -> None:
+    def _arm_timer(self, each: Reporting) -> None:
         if (due_s := each.timers.next()) is not None:
-            self.kernel.at(due_s, self._ring, each)
+            self.kernel.at(due_s, self._on_timer, each)
 
-    def _carry_out(self, each: Reporting, actions: list[Any]) -> None:
+    def _execute(self, each: Reporting, actions: list[Any]) -> None:
         for action in actions:
             if isinstance(action, Publish):
-                self.words += 1
+                self.reports += 1
                 each.node.set_state(action.key, action.value, action.load)
             elif isinstance(action, Send) and action.to == self.names[0]:
                 self.sent_to_leader[0] += 1
                 self.sent_to_leader[1] += len(action.message)
                 leader = self.listening[action.to]
                 self.pushed.run(leader.handle, self.kernel.now, MessagesReceived(each.node.name, action.message))
-        self._plan(each)
+        self._arm_timer(each)
 
     def observe(self, node: SimNode, effect: MemberChanged | StateChanged | NameConflict) -> None:
         """A node learnt something."""
@@ -259,11 +259,11 @@ class Cluster:
         if isinstance(effect, MemberChanged):
             name = effect.member.name
             if effect.new == Status.FAILED and name in self.crashed:
-                self.knew_s.append(now - self.crashed[name])
+                self.detection_s.append(now - self.crashed[name])
         elif isinstance(effect, StateChanged) and effect.value and effect.name != node.name:
             machine = self.listening.get(node.name)
-            if machine is not None and effect.key in HEARD_KEYS:
-                self.heard.run(machine.handle, now, GossipReceived(effect.name, effect.key, effect.value))
+            if machine is not None and effect.key in SCHEDULER_KEYS:
+                self.gossip_meter.run(machine.handle, now, GossipReceived(effect.name, effect.key, effect.value))
 
     def crash(self) -> None:
         """Lose some hosts at once."""
@@ -279,12 +279,12 @@ class Cluster:
         nodes = list(self.gossip.nodes.values())
         counters = [node.machine.counters for node in nodes]
         packets = sum(each.packets_in for each in counters)
-        heard = sum(each.bytes_in for each in counters) + 28 * packets
+        received = sum(each.bytes_in for each in counters) + 28 * packets
         sent = sum(node.bytes_sent for node in nodes)
-        return self.gossip.meter.spent_s, sent, heard, packets, self.words, self.heard.spent_s
+        return self.gossip.meter.spent_s, sent, received, packets, self.reports, self.gossip_meter.spent_s
 
 
-def measured(nodes: int, busy: float, datagram_s: float, lose: bool, paced: bool) -> Row:
+def measure_gossip(nodes: int, busy: float, datagram_s: float, lose: bool, paced: bool) -> Row:
     """Run a cluster of that size."""
     gc.disable()  # nothing here leaves garbage in cycles, and a million rows make every collection a pause
     seconds = max(1.0, min(SECONDS_MAX, (NODE_SECONDS if paced else NODE_SECONDS / 5) / nodes))
@@ -297,30 +297,30 @@ def measured(nodes: int, busy: float, datagram_s: float, lose: bool, paced: bool
     before = cluster.counts()
     pushed, pushed_s = cluster.sent_to_leader[0], cluster.pushed.spent_s
     kernel.run_until(WARM_S + seconds)
-    gossip_s, sent, heard, packets, words, machine_s = (
+    gossip_s, sent, received, packets, reports, machine_s = (
         (after - then) / seconds for after, then in zip(cluster.counts(), before, strict=True)
     )
     pushed, pushed_s = cluster.sent_to_leader[0] - pushed, cluster.pushed.spent_s - pushed_s
     witnesses = LOST * (nodes - LOST)
     if lose:
         kernel.after(CRASH_S, cluster.crash)
-        kernel.run_until(kernel.now + KNOWN_MAX_S, until=lambda: len(cluster.knew_s) >= witnesses)
+        kernel.run_until(kernel.now + DETECTION_MAX_S, until=lambda: len(cluster.detection_s) >= witnesses)
     cpu_s = gossip_s / nodes + machine_s / LISTENERS + packets / nodes * datagram_s
     return {
         "nodes": nodes if paced else f"{nodes}, unpaced",
         "cpu_percent": round(100 * cpu_s, 3),
         "sent_bytes_s": round(sent / nodes),
-        "heard_bytes_s": round(heard / nodes),
-        "lost_known_s": round(max(cluster.knew_s), 2) if len(cluster.knew_s) >= witnesses else None,
+        "heard_bytes_s": round(received / nodes),
+        "lost_known_s": round(max(cluster.detection_s), 2) if len(cluster.detection_s) >= witnesses else None,
         "datagrams_s": round(packets / nodes, 1),
-        "reports_s": round(words, 1),
+        "reports_s": round(reports, 1),
         "leader_pushes_s": round(pushed / seconds, 1),
         "leader_cpu_percent": round(100 * pushed_s / seconds, 2),
         "run_cpu_s": round(time.process_time() - began_s),
     }
 
 
-def placed(nodes: int, busy: float) -> Row:
+def measure_placement(nodes: int, busy: float) -> Row:
     """Have homes place in a cluster of that size."""
     gc.disable()
     refusals, leader_share = Placing(nodes, busy, HOST, TASK.request).play()
@@ -342,14 +342,14 @@ def main() -> None:
     with ProcessPoolExecutor(mp_context=get_context("spawn"), max_tasks_per_child=1) as pool:
         runs = {
             size: (
-                pool.submit(measured, size, options.busy, datagram_s, size <= options.lost_up_to, True),
-                pool.submit(placed, size, options.busy),
+                pool.submit(measure_gossip, size, options.busy, datagram_s, size <= options.lost_up_to, True),
+                pool.submit(measure_placement, size, options.busy),
             )
             for size in reversed(sizes)
         }
-        rival = pool.submit(measured, sizes[0], options.busy, datagram_s, False, False)
+        baseline = pool.submit(measure_gossip, sizes[0], options.busy, datagram_s, False, False)
         rows = [runs[size][0].result() | runs[size][1].result() for size in sizes]
-        unpaced = rival.result()
+        unpaced = baseline.result()
     goals = [*goals_at(rows, MEASURED_GOALS), *goals_by_curve(rows, GOALS)]
     if options.json:
         print(json.dumps({"python": platform.python_version(), "rows": [unpaced, *rows], "goals": as_json(goals)}))

@@ -18,14 +18,14 @@ import msgspec
 import trio
 
 from cluster import GossipConfig, MemberChanged, StateChanged, Status
-from node.agent.garbage_collection import settle_memory
+from node.agent.garbage_collection import tune_garbage_collector
 from node.peers.gossip import GossipService, GossipSettings
 
 LIVE = (Status.ALIVE, Status.SUSPECT)
 USER_KEY = "user"
 
 
-def tell(**event: object) -> None:
+def emit(**event: object) -> None:
     """Print one event."""
     os.write(1, msgspec.json.encode(event) + b"\n")
 
@@ -34,13 +34,13 @@ def on_member(change: MemberChanged) -> None:
     """Print a change of membership."""
     name, old, new = change.member.name, change.old, change.new
     if new == Status.ALIVE:
-        tell(ev="recovered" if old == Status.SUSPECT else "join", node=name)
+        emit(ev="recovered" if old == Status.SUSPECT else "join", node=name)
     elif new == Status.SUSPECT:
-        tell(ev="suspect", node=name)
+        emit(ev="suspect", node=name)
     elif new in (Status.DOWN, Status.FAILED) and old in LIVE:
-        tell(ev="dead", node=name)
+        emit(ev="dead", node=name)
     elif new == Status.LEFT:
-        tell(ev="left", node=name)
+        emit(ev="left", node=name)
 
 
 def on_state(change: StateChanged) -> None:
@@ -49,12 +49,12 @@ def on_state(change: StateChanged) -> None:
         return
     text = change.value.decode("utf-8", "replace")
     if change.key == USER_KEY:
-        tell(ev="user", node=change.name, data=text)
+        emit(ev="user", node=change.name, data=text)
     else:
-        tell(ev="update", node=change.name, tags={change.key: text})
+        emit(ev="update", node=change.name, tags={change.key: text})
 
 
-def obey(service: GossipService, line: bytes) -> None:
+def execute(service: GossipService, line: bytes) -> None:
     """Carry out one command."""
     command = msgspec.json.decode(line)
     if command["op"] == "tag":
@@ -62,7 +62,7 @@ def obey(service: GossipService, line: bytes) -> None:
     elif command["op"] == "user":
         service.set_state(USER_KEY, command["data"].encode())
     elif command["op"] == "stats":
-        tell(ev="stats", stats=dict(service.counters))
+        emit(ev="stats", stats=dict(service.counters))
 
 
 async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> None:
@@ -81,8 +81,8 @@ async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> 
     service.subscribe(on_member, on_state)
     async with trio.open_nursery() as nursery:
         await nursery.start(service.run)
-        tell(ev="ready")
-        settle_memory()
+        emit(ev="ready")
+        tune_garbage_collector()
         pending = b""
         while True:
             await trio.lowlevel.wait_readable(0)
@@ -91,7 +91,7 @@ async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> 
                 break
             *lines, pending = (pending + data).split(b"\n")
             for line in lines:
-                obey(service, line)
+                execute(service, line)
         nursery.cancel_scope.cancel()
 
 

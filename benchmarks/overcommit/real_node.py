@@ -31,15 +31,15 @@ from node.base.host.cgroups import Cgroups, read_demand, remove_tree
 from node.containers.images.busybox import build_busybox_rootfs
 from node.driver.demand import INTERVAL_S
 from node.ledger.sqlite.ledger import SqliteLedger
-from scheduler.core.records import LEARNT
+from scheduler.core.records import LEARNED
 from scheduler.executor.learning import ROW
 from scheduler.model.actions import Put
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.overcommit.cpu_peak import STEPS_PER_DAY, STEPS_PER_HOUR
 from scheduler.overcommit.history import encode_history, restore_history
-from scheduler.overcommit.node import Claim, NodeOvercommit, Permission, Use, claim_of
-from scheduler.overcommit.relatives import HEARD_MAX
+from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy, Use, claim_of
+from scheduler.overcommit.relatives import PEER_RELATIVES_MAX
 
 HERE = Path(__file__).parent
 MILLI, PORT, STEP_S = 20, 18650, 300
@@ -78,8 +78,8 @@ def call(path: str, body: Any = None) -> Any:
     """Ask the agent."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://127.0.0.1:{PORT}{path}", data, {"content-type": "application/json"})
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        return json.load(answer)
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return json.load(response)
 
 
 def used_s() -> float:
@@ -88,43 +88,43 @@ def used_s() -> float:
     return int(v1.read_text()) / 1e9 if v1.exists() else int(v2.read_text().split()[1]) / 1e6
 
 
-def prefer() -> None:
+def prioritize_containers() -> None:
     """Have busy neighbours on this machine take nothing from the containers."""
-    for file, most in ((f"cpu/{GROUP}/cpu.shares", "262144"), (f"{GROUP}/cpu.weight", "10000")):
+    for file, weight in ((f"cpu/{GROUP}/cpu.shares", "262144"), (f"{GROUP}/cpu.weight", "10000")):
         if (path := Path("/sys/fs/cgroup") / file).exists():
-            path.write_text(most)
+            path.write_text(weight)
 
 
 @contextmanager
-def agent(folder: Path, cpu_milli: int, step_s: float, history: bytes) -> Iterator[None]:
+def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Iterator[None]:
     """Run one that knows that history."""
 
-    async def remember() -> None:
-        ledger = await SqliteLedger.open(folder / "data/ledger.db")
-        await ledger.commit([Put(LEARNT, ROW, history)])
+    async def seed_ledger() -> None:
+        ledger = await SqliteLedger.open(directory / "data/ledger.db")
+        await ledger.commit([Put(LEARNED, ROW, history)])
         await ledger.close()
 
-    (folder / "data").mkdir(mode=0o700)
-    trio.run(remember)
-    words = {"folder": folder, "port": PORT, "gossip": PORT + 1, "cpu": cpu_milli, "step_s": step_s, "group": GROUP}
-    (folder / "agent.toml").write_text(CONFIG.format(**words))
-    with (folder / "log").open("w") as log:
-        process = subprocess.Popen([*FOFOCA, "agent", "--config", folder / "agent.toml"], stderr=log)
+    (directory / "data").mkdir(mode=0o700)
+    trio.run(seed_ledger)
+    values = {"folder": directory, "port": PORT, "gossip": PORT + 1, "cpu": cpu_milli, "step_s": step_s, "group": GROUP}
+    (directory / "agent.toml").write_text(CONFIG.format(**values))
+    with (directory / "log").open("w") as log:
+        process = subprocess.Popen([*FOFOCA, "agent", "--config", directory / "agent.toml"], stderr=log)
     try:
-        while "ready" not in (folder / "log").read_text():
+        while "ready" not in (directory / "log").read_text():
             if process.poll() is not None:
-                raise SystemExit((folder / "log").read_text())
+                raise SystemExit((directory / "log").read_text())
             time.sleep(0.2)
         yield
     finally:
         process.terminate()
         process.wait()
-        subprocess.run([*FOFOCA, "node", "shutdown", "--config", folder / "agent.toml"], check=False)
+        subprocess.run([*FOFOCA, "node", "shutdown", "--config", directory / "agent.toml"], check=False)
         mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
-        for mount in reversed([each for each in mounts if each.startswith(str(folder))]):
+        for mount in reversed([each for each in mounts if each.startswith(str(directory))]):
             subprocess.run(["umount", "-l", mount], check=False)
         clean_up()
-        print((folder / "log").read_text()[-1000:], file=sys.stderr)
+        print((directory / "log").read_text()[-1000:], file=sys.stderr)
 
 
 def clean_up() -> None:
@@ -144,14 +144,14 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
     """Return what a real node did from step `first` on, and the seconds that a look at one of its containers takes."""
     cores: Cores = []
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        folder.chmod(0o755)
-        build_busybox_rootfs(folder / "root")
-        subprocess.run(["gcc", "-O1", "-static", "-o", folder / "root/bin/replay", HERE / "replay.c"], check=True)
-        (folder / "root/series").write_text("".join(" ".join(map(str, each)) + "\n" for each in series))
-        with agent(folder, cpu_milli, step_s, history):
-            prefer()
-            subprocess.run([*FOFOCA, "image", "import", *AT, NAME, folder / "root"], check=True, stdout=sys.stderr)
+        directory = Path(name)
+        directory.chmod(0o755)
+        build_busybox_rootfs(directory / "root")
+        subprocess.run(["gcc", "-O1", "-static", "-o", directory / "root/bin/replay", HERE / "replay.c"], check=True)
+        (directory / "root/series").write_text("".join(" ".join(map(str, each)) + "\n" for each in series))
+        with agent(directory, cpu_milli, step_s, history):
+            prioritize_containers()
+            subprocess.run([*FOFOCA, "image", "import", *AT, NAME, directory / "root"], check=True, stdout=sys.stderr)
             begin = first * step_s
             line = f"exec replay /series $FOFOCA_TASK_INDEX {begin} {round(step_s * 1000)} {MILLI}"
             job = {"name": NAME, "argv": ["sh", "-c", line], "image": NAME, "network": "none"}
@@ -175,53 +175,58 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
             for container in names:
                 with suppress(OSError):  # one that ends or begins just now
                     read_demand(groups, container)
-            look_s = (time.process_time() - begun_s) / len(names)
+            sample_s = (time.process_time() - begun_s) / len(names)
             subprocess.run([*FOFOCA, "cancel", *AT, str(id_)], check=True, stdout=sys.stderr)
             while call("/v1/nodes")[0]["containers"]:
                 time.sleep(0.5)
-    return cores, look_s
+    return cores, sample_s
 
 
 def simulate(
     series: Series, cpu_milli: int, first: int, steps: int, history: bytes | None = None
 ) -> tuple[Cores, NodeOvercommit]:
     """Return the same without a node, and what it has learnt. There, too, tasks come a step before the first."""
-    node, has, live, cores = NodeOvercommit(Permission(None, None)), Resources(cpu_milli, MEMORY_BYTES), 0, Cores()
+    node, capacity, live, cores = (
+        NodeOvercommit(OvercommitPolicy(None, None)),
+        Resources(cpu_milli, MEMORY_BYTES),
+        0,
+        Cores(),
+    )
     if history is not None:
         restore_history(node, history)
     claim = claim_of(LOCAL_ADMIN.name, JobSpec(NAME, ("sh",), Resources(MILLI, TASK_BYTES), image=NAME))
     for step in range(-1, steps):
         committed = Resources(live * MILLI, live * claim.request.memory_bytes)
-        while live < len(series) and node.permitted(has, committed).cpu_milli >= committed.cpu_milli + MILLI:
+        while live < len(series) and node.permitted(capacity, committed).cpu_milli >= committed.cpu_milli + MILLI:
             node.reserve(live, claim)
             live += 1
             committed = Resources(live * MILLI, live * claim.request.memory_bytes)
         shares = [each[max(0, step) % len(each)] / 100 for each in series[:live]]
         uses = {task: Use(share * MILLI / 1000, 1 << 20) for task, share in enumerate(shares)}
         cores.append((live * MILLI / 1000, sum(use.cores for use in uses.values())))
-        node.learn(first + step, uses, has)
+        node.learn(first + step, uses, capacity)
     return cores[1:], node
 
 
-def cost(look_s: float) -> tuple[float, int]:
+def cost(sample_s: float) -> tuple[float, int]:
     """Return the share of a core, and the bytes, that learning takes with MANY tasks on a node that remembers as much
     as it ever may. `look_s`: what one look at one container takes."""
     uses = {task: Use(0.01, 1 << 20) for task in range(MANY)}
     tracemalloc.start()
-    node = NodeOvercommit(Permission(None, None))
-    node.cpu.levels.hear(dict.fromkeys(range(HEARD_MAX), 0.1))
-    node.memory.hear(dict.fromkeys(range(HEARD_MAX), 1e6))
+    node = NodeOvercommit(OvercommitPolicy(None, None))
+    node.cpu.levels.merge_peer_levels(dict.fromkeys(range(PEER_RELATIVES_MAX), 0.1))
+    node.memory.merge_peer_peaks(dict.fromkeys(range(PEER_RELATIVES_MAX), 1e6))
     for task in uses:
         node.reserve(task, Claim(Resources(MILLI, TASK_BYTES), relatives=(2 * task, 2 * task + 1)))
-    for moment in range(STEPS_PER_HOUR):
-        node.learn(moment, uses, Resources(1000, MEMORY_BYTES))
+    for step in range(STEPS_PER_HOUR):
+        node.learn(step, uses, Resources(1000, MEMORY_BYTES))
     size = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     begun_s = time.process_time()
-    for moment in range(STEPS_PER_HOUR):
-        node.learn(moment, uses, Resources(1000, MEMORY_BYTES))
+    for step in range(STEPS_PER_HOUR):
+        node.learn(step, uses, Resources(1000, MEMORY_BYTES))
         encode_history(node)
-    return (time.process_time() - begun_s) / STEPS_PER_HOUR / STEP_S + look_s * MANY / INTERVAL_S, size
+    return (time.process_time() - begun_s) / STEPS_PER_HOUR / STEP_S + sample_s * MANY / INTERVAL_S, size
 
 
 def main() -> None:
@@ -236,22 +241,22 @@ def main() -> None:
     parser.add_argument(
         "--cpu-milli", type=int, default=600, help="The node's CPU in millicores. A smaller node fills sooner."
     )
-    given = parser.parse_args()
-    files = sorted(given.folder.iterdir())[: given.containers]
+    options = parser.parse_args()
+    files = sorted(options.folder.iterdir())[: options.containers]
     series = [[min(100.0, float(line)) for line in path.read_text().split()] for path in files]
-    steps = round(given.hours * 3600 / STEP_S)
-    step_s = given.minutes * 60 / steps
+    steps = round(options.hours * 3600 / STEP_S)
+    step_s = options.minutes * 60 / steps
     first = int((time.time() + START_S) // step_s) + 2
-    history = encode_history(simulate(series, given.cpu_milli, first - STEPS_PER_DAY, STEPS_PER_DAY)[1])
-    real, look_s = run(series, given.cpu_milli, step_s, first, steps, history)
-    simulated, _ = simulate(series, given.cpu_milli, first, steps, history)
+    history = encode_history(simulate(series, options.cpu_milli, first - STEPS_PER_DAY, STEPS_PER_DAY)[1])
+    real, sample_s = run(series, options.cpu_milli, step_s, first, steps, history)
+    simulated, _ = simulate(series, options.cpu_milli, first, steps, history)
     print("step committed: node  simulated   used: node  simulated")
-    for step, (one, other) in enumerate(zip(real, simulated, strict=True), 1):
-        print(f"{step:4}  {one[0]:14.2f}  {other[0]:9.2f}  {one[1]:11.3f}  {other[1]:9.3f}")
-    for place, what in enumerate(("committed", "used")):
-        one, other = fmean(each[place] for each in real), fmean(each[place] for each in simulated)
-        print(f"{what}: mean {one:.3f} cores, simulated {other:.3f}: {one / other - 1:+.1%}")
-    share, size = cost(look_s)
+    for step, (actual, expected) in enumerate(zip(real, simulated, strict=True), 1):
+        print(f"{step:4}  {actual[0]:14.2f}  {expected[0]:9.2f}  {actual[1]:11.3f}  {expected[1]:9.3f}")
+    for column, label in enumerate(("committed", "used")):
+        actual, expected = fmean(each[column] for each in real), fmean(each[column] for each in simulated)
+        print(f"{label}: mean {actual:.3f} cores, simulated {expected:.3f}: {actual / expected - 1:+.1%}")
+    share, size = cost(sample_s)
     print(f"learning, {MANY} containers: {share:.2%} of a core, {size / 1e6:.1f} MB")
 
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from scheduler.overcommit.cpu_peak import STEPS_PER_DAY
 from sim.replay.nodes import Demand, NodeSpec
-from sim.replay.overcommit_rules import AUTO, Amount, NodePromises
+from sim.replay.overcommit_rules import AUTO, Amount, NodeLimits
 from sim.replay.recorded import Machine
 from sim.traces.machines import read_machines
 
@@ -42,7 +42,7 @@ WORKLOADS: dict[str, Shape] = {
     "bursts of all": lambda step, _age: 3.0 if step % 97 < 2 else 1.0,
     "slow growth": lambda _step, age: 0.6 + age / STEPS_PER_DAY,
 }
-BEST = "oracle"
+ORACLE = "oracle"
 OURS = "learned (auto), risk 0.1 %"
 RULES: dict[str, Amount] = {
     OURS: AUTO,
@@ -58,76 +58,76 @@ RULES: dict[str, Amount] = {
 class Task:
     """One that lives `life` steps."""
 
-    __slots__ = ("born", "life", "machine", "number", "offset")
+    __slots__ = ("life", "machine", "number", "offset", "start_step")
 
-    def __init__(self, number: int, born: int, machine: Machine, rng: random.Random) -> None:
-        self.number, self.born, self.machine = number, born, machine
+    def __init__(self, number: int, start_step: int, machine: Machine, rng: random.Random) -> None:
+        self.number, self.start_step, self.machine = number, start_step, machine
         self.offset = rng.randrange(STEPS_PER_DAY)
         self.life = int(min(LIFE_STEPS_MAX, max(3, rng.expovariate(1 / LIFE_STEPS))))
 
     def at(self, step: int, shape: Shape) -> float:
-        age = step - self.born
+        age = step - self.start_step
         return min(1.0, shape(step, age) * self.machine.cpu[(self.offset + age) % STEPS_PER_DAY])
 
 
 def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> tuple[float, float]:
     """Return what the rule makes usable, and how often that was too much."""
-    rng, live, number, over, promised = random.Random(seed), list[Task](), 0, 0, 0
-    node = NodePromises(NodeSpec("n1", CORES * 1000, 1 << 20), rule, 1.0)
+    rng, live, number, over, committed = random.Random(seed), list[Task](), 0, 0, 0
+    node = NodeLimits(NodeSpec("n1", CORES * 1000, 1 << 20), rule, 1.0)
     for step in range(steps):
         for task in live:
-            if step - task.born >= task.life:
+            if step - task.start_step >= task.life:
                 node.release(task.number, ONE)
-        live = [task for task in live if step - task.born < task.life]
+        live = [task for task in live if step - task.start_step < task.life]
         used = {task.number: (1000 * task.at(step, shape), 0.0) for task in live}
         over += sum(cpu for cpu, _ in used.values()) > CORES * 1000
-        promised += len(live)
+        committed += len(live)
         node.learn(step, used)
         while node.free().cpu_milli >= ONE.cpu_milli:  # a new one needs room for all it asks for
             live.append(Task(number, step, rng.choice(machines), rng))
             node.reserve(number, ONE, live[-1].machine.relatives)
             number += 1
-    return promised / steps / CORES, over / steps
+    return committed / steps / CORES, over / steps
 
 
-def bound(machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> float:
+def oracle_ratio(machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> float:
     """Who knows each task's future takes one more only if it fits at every moment of its life."""
-    rng, ends, free, promised = random.Random(seed), list[int](), [float(CORES)] * (steps + LIFE_STEPS_MAX + 1), 0
+    rng, ends, free, committed = random.Random(seed), list[int](), [float(CORES)] * (steps + LIFE_STEPS_MAX + 1), 0
     waiting = Task(0, 0, rng.choice(machines), rng)
     for step in range(steps):
         ends = [end for end in ends if end > step]
-        waiting.born = step
-        while (wants := _fitting(waiting, shape, free)) is not None:
-            for age, want in enumerate(wants):
-                free[step + age] -= want
+        waiting.start_step = step
+        while (demands := _fitting(waiting, shape, free)) is not None:
+            for age, demand in enumerate(demands):
+                free[step + age] -= demand
             ends.append(step + waiting.life)
             waiting = Task(0, step, rng.choice(machines), rng)
-        promised += len(ends)
-    return promised / steps / CORES
+        committed += len(ends)
+    return committed / steps / CORES
 
 
 def _fitting(task: Task, shape: Shape, free: Sequence[float]) -> list[float] | None:
     """Return what it wants at each moment of its life, if there is room for it at all of them."""
-    wants = list[float]()
-    for step in range(task.born, task.born + task.life):
-        wants.append(task.at(step, shape))
-        if wants[-1] > free[step]:
+    demands = list[float]()
+    for step in range(task.start_step, task.start_step + task.life):
+        demands.append(task.at(step, shape))
+        if demands[-1] > free[step]:
             return None
-    return wants
+    return demands
 
 
 def _run(work: tuple[Sequence[Path], str, str, int, int]) -> tuple[float, float]:
     """One rule, or who knows the future, on one workload with one seed."""
-    folders, workload, title, steps, seed = work
-    machines, shape = _machines(tuple(folders)), WORKLOADS[workload]
-    if title == BEST:
-        return bound(machines, shape, steps, seed), 0.0
+    directories, workload, title, steps, seed = work
+    machines, shape = _machines(tuple(directories)), WORKLOADS[workload]
+    if title == ORACLE:
+        return oracle_ratio(machines, shape, steps, seed), 0.0
     return play(RULES[title], machines, shape, steps, seed)
 
 
 @cache
-def _machines(folders: tuple[Path, ...]) -> list[Machine]:
-    return [each for folder in folders for each in read_machines(folder)[0] if len(each.cpu) == STEPS_PER_DAY]
+def _machines(directories: tuple[Path, ...]) -> list[Machine]:
+    return [each for directory in directories for each in read_machines(directory)[0] if len(each.cpu) == STEPS_PER_DAY]
 
 
 def main() -> None:
@@ -140,20 +140,23 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=7, help="First seed.")
     parser.add_argument("--seeds", type=int, default=1, help="Number of seeds. Single runs are noisy.")
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args()
-    titles, seeds = [BEST, OURS] if given.ours else [BEST, *RULES], range(given.seed, given.seed + given.seeds)
-    workloads, steps = given.workload or list(WORKLOADS), given.days * STEPS_PER_DAY
-    works = [(given.folders, name, title, steps, seed) for name in workloads for title in titles for seed in seeds]
+    options = parser.parse_args()
+    titles, seeds = (
+        [ORACLE, OURS] if options.ours else [ORACLE, *RULES],
+        range(options.seed, options.seed + options.seeds),
+    )
+    workloads, steps = options.workload or list(WORKLOADS), options.days * STEPS_PER_DAY
+    works = [(options.folders, name, title, steps, seed) for name in workloads for title in titles for seed in seeds]
     with ProcessPoolExecutor() as pool:
         results = dict(zip([work[1:] for work in works], pool.map(_run, works), strict=True))
     rows = list[dict[str, Any]]()
     for name, title in product(workloads, titles):
         runs = [results[name, title, steps, seed] for seed in seeds]
-        shares = [usable / results[name, BEST, steps, seed][0] for (usable, _), seed in zip(runs, seeds, strict=True)]
+        shares = [usable / results[name, ORACLE, steps, seed][0] for (usable, _), seed in zip(runs, seeds, strict=True)]
         usable, over = map(fmean, zip(*runs, strict=True))
         row = {"workload": name, "rule": title, "usable": usable, "of_best": fmean(shares), "over": over}
         rows.append({**row, "of_best_least": min(shares), "over_most": max(over for _, over in runs)})
-    if given.json:
+    if options.json:
         print(json.dumps(rows, indent=2))
         return
     for row in rows:

@@ -59,7 +59,7 @@ class Client:
         """Return a new job's id."""
         return int(self.call("POST", "/v1/jobs", job)["id"])
 
-    def ended(self, job_id: int) -> str:
+    def wait(self, job_id: int) -> str:
         """Wait for a job's end; return how it ended."""
         while True:
             state = self.call("GET", f"/v1/jobs/{job_id}?wait_s=30&count=1")["state"]

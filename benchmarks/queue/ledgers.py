@@ -37,32 +37,32 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     with lab(3, 16, "process") as client:
-        rows = {"local": measured(client, options.jobs, options.connections)}
+        rows = {"local": measure(client, options.jobs, options.connections)}
         subprocess.run([command(), "cluster", "protect"], check=True, stdout=subprocess.DEVNULL)
         while not _is_protected():
             time.sleep(0.5)
-        rows["protected"] = measured(client, options.jobs, options.connections)
+        rows["protected"] = measure(client, options.jobs, options.connections)
     if options.json:
         print(json.dumps(rows))
         return
     print(f"load {os.getloadavg()[0]:.1f}; a sync takes {sync_ms():.1f} ms")
     for name in rows["protected"]:
-        print(f"{name:28}" + "".join(f"{who} {row[name]:10,.1f}   " for who, row in rows.items()))
+        print(f"{name:28}" + "".join(f"{ledger} {row[name]:10,.1f}   " for ledger, row in rows.items()))
 
 
 def _is_protected() -> bool:
-    said = subprocess.run([command(), "cluster", "--json"], check=True, capture_output=True).stdout
-    return bool(json.loads(said)["hosts_that_may_be_lost"])
+    output = subprocess.run([command(), "cluster", "--json"], check=True, capture_output=True).stdout
+    return bool(json.loads(output)["hosts_that_may_be_lost"])
 
 
-def measured(client: Client, jobs: int, connections: int) -> Row:
+def measure(client: Client, jobs: int, connections: int) -> Row:
     """Return all figures, for the ledger that there is now."""
-    one = json.dumps(job(["/bin/true"], **WAITING)).encode()
-    request = client.request("POST", "/v1/jobs", one)
+    body = json.dumps(job(["/bin/true"], **WAITING)).encode()
+    request = client.request("POST", "/v1/jobs", body)
     lone = [took_ms(lambda: client.exchange(request)) for _ in range(jobs // 10)]
-    several_ms = took_ms(lambda: send(one, jobs, connections))
+    several_ms = took_ms(lambda: send(body, jobs, connections))
     starts = [dated(client) for _ in range(STARTS)]
-    array_ms = took_ms(lambda: client.ended(client.submit(job(["/bin/true"], array=f"0-{SHORT - 1}"))))
+    array_ms = took_ms(lambda: client.wait(client.submit(job(["/bin/true"], array=f"0-{SHORT - 1}"))))
     return {
         "lone, ms": statistics.median(lone),
         "lone, p90 ms": percentile(lone, 0.9),

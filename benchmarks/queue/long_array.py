@@ -21,8 +21,8 @@ def main() -> None:
         run_array(client, tasks // 10, {})
         before = [agent.memory_info().rss for agent in agents()]
         print(f"{tasks:,} tasks, {run_array(client, tasks, {}):.0f} per second")
-        for name, agent, had in zip(("home", "node"), agents(), before, strict=True):
-            print(f"{name}: {had / 2**20:.1f} MiB before, {agent.memory_info().rss / 2**20:.1f} after")
+        for name, agent, rss_before in zip(("home", "node"), agents(), before, strict=True):
+            print(f"{name}: {rss_before / 2**20:.1f} MiB before, {agent.memory_info().rss / 2**20:.1f} after")
 
 
 if __name__ == "__main__":

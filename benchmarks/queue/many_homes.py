@@ -25,7 +25,7 @@ from typing import Any
 
 from goals import Goal, as_json, show
 
-from benchmarks.traces import KTH, need
+from benchmarks.traces import KTH, require_trace
 from sim.agents.many_homes import ManyHomes, ManyHomesConfig
 from sim.replay.jobs import replay_jobs
 from sim.replay.workload import Workload
@@ -81,18 +81,18 @@ def central_waits(work: Workload) -> list[float]:
     return waits(work, replay_jobs(work, 100, "easy").starts_s, 1)
 
 
-def played(name: str, jobs: int) -> Row:
+def run_row(name: str, jobs: int) -> Row:
     """Play one row and compare it with the central planner."""
     work, setting = workload(jobs), ROWS[name]
-    known = central_waits(work)
-    central, began = figures(work, known), time.process_time()
+    baseline_waits = central_waits(work)
+    central, began = figures(work, baseline_waits), time.process_time()
     result = ManyHomes(work, setting)
     result.run()
     waits_s = waits(work, result.starts_s, setting.faster)
     ours = figures(work, waits_s)
     longer = [
         job
-        for job, (ours_s, theirs_s) in enumerate(zip(waits_s, known, strict=True))
+        for job, (ours_s, theirs_s) in enumerate(zip(waits_s, baseline_waits, strict=True))
         if work.needs[job] >= WIDE and ours_s > LONGER * theirs_s and ours_s > theirs_s + LONGER_S
     ]
     return {
@@ -125,16 +125,16 @@ def main() -> None:
     parser.add_argument("--whole", action="store_true", help="Replay the whole trace.")
     parser.add_argument("--at-once", type=int, default=2, help="Number of rows to run in parallel.")
     options = parser.parse_args()
-    need(KTH)
+    require_trace(KTH)
     jobs = 1_000_000 if options.whole else options.jobs
     work = workload(jobs)
     central = {"name": "central", **{key: round(v, 4) for key, v in figures(work, central_waits(work)).items()}}
     wanted = [name.strip().replace("; ", ", ") for name in options.rows.split(",")]
     with ProcessPoolExecutor(options.at_once) as pool:
-        rows = list(pool.map(played, wanted, [jobs] * len(wanted)))
+        rows = list(pool.map(run_row, wanted, [jobs] * len(wanted)))
     if options.json:
-        told = {"jobs": len(work), "python": platform.python_version(), "rows": [central, *rows]}
-        print(json.dumps({**told, "goals": as_json(goals(rows))}))
+        document = {"jobs": len(work), "python": platform.python_version(), "rows": [central, *rows]}
+        print(json.dumps({**document, "goals": as_json(goals(rows))}))
     else:
         table(len(work), [central, *rows])
         show(goals(rows))

@@ -25,7 +25,7 @@ from typing import Any
 from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, job, lab, percentile
 
-from node.agent.garbage_collection import settle_memory
+from node.agent.garbage_collection import tune_garbage_collector
 from scheduler import SchedulerConfig
 from scheduler.model.events import Event, SubmitJob, SubmitJobs
 from scheduler.model.job import JobSpec
@@ -34,18 +34,18 @@ from scheduler.model.task import AllocationId
 from sim.agents.machines import Host, Links, Machines
 
 BATCH = 100
-ASK_EVERY_S = 0.01
+POLL_EVERY_S = 0.01
 CANCEL_EVERY_S = 0.1
 CPUS = 16
 PASSES, BUSY_FROM_S = 100, 1000.0
 
 
-class Line(Machines):
+class LongQueue(Machines):
     """One node with many jobs in line; a running one ends every second."""
 
     def __init__(self, jobs: int) -> None:
         self.begun_count = 0
-        self.turns_ms: list[float] = []
+        self.events_ms: list[float] = []
         request = Resources(1000, 1 << 20)
         host = Host("n1", 1, request * CPUS, config=SchedulerConfig(history_jobs=100))
         super().__init__([host], ["n1"], Links())
@@ -57,7 +57,7 @@ class Line(Machines):
             self.post(host, SubmitJobs(batch, self.unix_s))
             self.kernel.run_until(self.kernel.now + 0.01)
         self.kernel.run_until(BUSY_FROM_S)
-        self.turns_ms.clear()
+        self.events_ms.clear()
         self.kernel.run_until(self.kernel.now + PASSES)
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
@@ -68,10 +68,10 @@ class Line(Machines):
     def post(self, host: Host, event: Event) -> None:
         began = time.process_time()
         super().post(host, event)
-        self.turns_ms.append((time.process_time() - began) * 1000)
+        self.events_ms.append((time.process_time() - began) * 1000)
 
 
-class Searches:
+class GcTimer:
     """How long each search for garbage in this process takes."""
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class Searches:
         gc.callbacks.remove(self._note)
         return self.times_ms
 
-    def _note(self, phase: str, _found: dict[str, Any]) -> None:
+    def _note(self, phase: str, _info: dict[str, Any]) -> None:
         if phase == "start":
             self._began = time.process_time()
         else:
@@ -93,13 +93,13 @@ class Searches:
 
 def machine_rows(jobs: int) -> dict[str, list[float]]:
     """Return the turns of the machine, and the searches for garbage beside it."""
-    searches = Searches()
-    Line(jobs)
-    as_python = searches.end()
-    settle_memory()
-    searches = Searches()
-    turns_ms = Line(jobs).turns_ms
-    return {"scheduler events": turns_ms, "GC, agent settings": searches.end(), "GC, Python defaults": as_python}
+    gc_timer = GcTimer()
+    LongQueue(jobs)
+    as_python = gc_timer.end()
+    tune_garbage_collector()
+    gc_timer = GcTimer()
+    events_ms = LongQueue(jobs).events_ms
+    return {"scheduler events": events_ms, "GC, agent settings": gc_timer.end(), "GC, Python defaults": as_python}
 
 
 def main() -> None:
@@ -112,12 +112,12 @@ def main() -> None:
         begin = time.monotonic()
         ids = fill(client, options.jobs)
         taken_per_s = len(ids) / (time.monotonic() - begin)
-        quiet_ms = asked(ids[-1], options.seconds / 2)
-        cpu_s, ended = agents_cpu_s(), threading.Event()
-        churn = threading.Thread(target=cancel, args=(ids, ended))
+        quiet_ms = poll_latencies_ms(ids[-1], options.seconds / 2)
+        cpu_s, stop_event = agents_cpu_s(), threading.Event()
+        churn = threading.Thread(target=cancel, args=(ids, stop_event))
         churn.start()
-        busy_ms = asked(ids[-1], options.seconds)
-        ended.set()
+        busy_ms = poll_latencies_ms(ids[-1], options.seconds)
+        stop_event.set()
         churn.join()
         cpu_share = (agents_cpu_s() - cpu_s) / options.seconds
     rows = {"idle queue": quiet_ms, "with churn": busy_ms, **machine_rows(options.jobs)}
@@ -132,30 +132,30 @@ def fill(client: Client, count: int) -> list[int]:
     return ids
 
 
-def asked(job_id: int, seconds: float) -> list[float]:
+def poll_latencies_ms(job_id: int, seconds: float) -> list[float]:
     """Return the milliseconds that each answer took."""
     client, times_ms = Client(), []
     request, end = client.request("GET", f"/v1/jobs/{job_id}"), time.monotonic() + seconds
     while (begin := time.monotonic()) < end:
         client.exchange(request)
         times_ms.append((time.monotonic() - begin) * 1000)
-        time.sleep(max(0.0, begin + ASK_EVERY_S - time.monotonic()))
+        time.sleep(max(0.0, begin + POLL_EVERY_S - time.monotonic()))
     return times_ms
 
 
-def cancel(ids: list[int], ended: threading.Event) -> None:
+def cancel(ids: list[int], stop_event: threading.Event) -> None:
     """End the jobs one by one in the order they were taken, which is the order they run in."""
     client = Client()
     for job_id in ids:
-        if ended.wait(CANCEL_EVERY_S):
+        if stop_event.wait(CANCEL_EVERY_S):
             return
         client.call("DELETE", f"/v1/jobs/{job_id}")
 
 
 def report(count: int, taken_per_s: float, rows: dict[str, list[float]], cpu_share: float, in_json: bool) -> None:
     table = {
-        what: {"p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99), "slowest_ms": max(times)}
-        for what, times in rows.items()
+        label: {"p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99), "slowest_ms": max(times)}
+        for label, times in rows.items()
     }
     goals = [
         Goal("API latency with churn, p99 ms", table["with churn"]["p99_ms"], 20, "the target"),
@@ -168,8 +168,8 @@ def report(count: int, taken_per_s: float, rows: dict[str, list[float]], cpu_sha
         print(json.dumps({**figures, "goals": as_json(goals)}))
         return
     print(f"{count:,} pending jobs, submitted at {taken_per_s:,.0f}/s; agent CPU with churn: {cpu_share:.0%}")
-    for what, row in table.items():
-        print(f"{what:22}" + "   ".join(f"{name} {value:.1f}" for name, value in row.items()))
+    for label, row in table.items():
+        print(f"{label:22}" + "   ".join(f"{name} {value:.1f}" for name, value in row.items()))
     show(goals)
 
 

@@ -73,7 +73,7 @@ class Cluster:
     """An engine and its nodes, without the view above it."""
 
     def __init__(self, policy: str, steps: int, sizes: list[Resources]) -> None:
-        self.finder = PlacementEngine(POLICIES[policy], steps, drawn=steps != EXACT)
+        self.engine = PlacementEngine(POLICIES[policy], steps, drawn=steps != EXACT)
         self.nodes: dict[str, Node] = {}
         for size in sizes:
             self.add(size)
@@ -81,14 +81,14 @@ class Cluster:
     def add(self, size: Resources) -> None:
         node = node_of(len(self.nodes) + 1, size)
         self.nodes[node.name] = node
-        self.finder.update_node(node)
+        self.engine.update_node(node)
 
     def place(self, request: Resources, constraints: tuple[Constraint, ...] = (), seed: int = 0) -> bool:
         """Place one task to stay; return whether there was room."""
-        for name in self.finder.place(request, constraints, 1, seed):
+        for name in self.engine.place(request, constraints, 1, seed):
             node = self.nodes[name]
             node.free = node.free - request
-            self.finder.update_free(node)
+            self.engine.update_free(node)
             return True
         return False
 
@@ -190,7 +190,7 @@ def partly_taken(policy: str, nodes: int, steps: int = 200) -> Cluster:
     cluster = Cluster(policy, steps, sizes(nodes))
     for node, share in zip(cluster.nodes.values(), taken_shares(), strict=False):
         node.free = node.free - part(node.free, share)
-        cluster.finder.update_free(node)
+        cluster.engine.update_free(node)
     return cluster
 
 
@@ -198,7 +198,7 @@ def engine_per_s(policy: str, nodes: int, some_constrained: bool) -> float:
     """Return decisions a second of the engine."""
     cluster, work = partly_taken(policy, nodes), workload(DECISIONS, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
-        cluster.finder.place(Resources(1, 1), constraints, 1, 0)
+        cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     began = time.process_time()
     for seed, (request, constraints) in enumerate(work):
         cluster.place(request, constraints, seed)
@@ -209,13 +209,13 @@ def array_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> 
     """Return decisions a second of the engine where so many equal tasks are asked for at once, and all are taken."""
     cluster, work = partly_taken(policy, nodes), workload(DECISIONS // batch, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
-        cluster.finder.place(Resources(1, 1), constraints, 1, 0)
+        cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     began = time.process_time()
     for seed, (request, constraints) in enumerate(work):
-        for name, times in cluster.finder.place(request, constraints, batch, seed).items():
+        for name, times in cluster.engine.place(request, constraints, batch, seed).items():
             node = cluster.nodes[name]
             node.free = node.free - (request if times == 1 else request * times)
-            cluster.finder.update_free(node)
+            cluster.engine.update_free(node)
     return len(work) * batch / (time.process_time() - began)
 
 
@@ -223,19 +223,19 @@ def steady_us(nodes: int) -> float:
     """Return what one decision and one end cost where all tasks end again."""
     cluster, work = partly_taken("best-fit", nodes), workload(DECISIONS, True, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
-        cluster.finder.place(Resources(1, 1), constraints, 1, 0)
+        cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     running: deque[tuple[Node, Resources]] = deque()
     began = time.process_time()
     for seed, (request, constraints) in enumerate(work):
-        for name in cluster.finder.place(request, constraints, 1, seed):
+        for name in cluster.engine.place(request, constraints, 1, seed):
             node = cluster.nodes[name]
             running.append((node, request))
             node.free = node.free - request
-            cluster.finder.update_free(node)
+            cluster.engine.update_free(node)
         if len(running) > RUNNING:
             node, amount = running.popleft()
             node.free = node.free + amount
-            cluster.finder.update_free(node)
+            cluster.engine.update_free(node)
     return 1e6 * (time.process_time() - began) / len(work)
 
 
@@ -284,7 +284,7 @@ def growth() -> Iterator[Row]:
 
 # --- the rivals
 
-RIVALS = """
+BASELINE_SCRIPT = """
 import json, sys, time
 import numpy as np
 data = json.load(sys.stdin)
@@ -329,7 +329,7 @@ for name, score in scores.items():
 """
 
 
-def rivals(python: str, seeds: int) -> Iterator[Row]:
+def baselines(python: str, seeds: int) -> Iterator[Row]:
     """Yield the rivals' packing on the same orders, and their decisions a second on 1,523 nodes."""
     if subprocess.run([python, "-c", "import numpy"], capture_output=True, check=False).returncode:
         return
@@ -345,7 +345,9 @@ def rivals(python: str, seeds: int) -> Iterator[Row]:
         ],
         "fill": [two + three for _, two, three in pairs],
     }
-    done = subprocess.run([python, "-c", RIVALS], input=json.dumps(data), capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [python, "-c", BASELINE_SCRIPT], input=json.dumps(data), capture_output=True, text=True, check=True
+    )
     for line in done.stdout.splitlines():
         name, over_percent, reject_percent, per_s = json.loads(line)
         yield {**packing_row(name, over_percent, reject_percent), "per_s_1523_nodes": round(per_s)}
@@ -355,8 +357,8 @@ def goals(parts: dict[str, list[Row]]) -> list[Goal]:
     """A hundred thousand decisions a second, more than NumPy, growing slower than a logarithm; the tightest packing."""
     large = next(row for row in parts["speed"] if row["policy"] == "best-fit" and row["nodes"] == 10_000)
     best, goals = {row["policy"]: row for row in parts["packing"]}, []
-    for what in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
-        goals.append(Goal(f"10,000 nodes, {what}", large[what], 100_000, "the target", True))
+    for metric in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
+        goals.append(Goal(f"10,000 nodes, {metric}", large[metric], 100_000, "the target", True))
     for row in parts["growth"][1:]:
         goals.append(Goal(f"growth to {row['nodes']:,} nodes", row["growth"], row["log_growth"], "logarithmic growth"))
     others = {row["policy"]: row for row in parts["rivals"]}
@@ -364,13 +366,15 @@ def goals(parts: dict[str, list[Row]]) -> list[Goal]:
         per_s = 1.1 * others["numpy best fit"]["per_s_1523_nodes"]
         ours = best["best-fit"]["per_s_1523_nodes"]
         goals.append(Goal("1,523 nodes, decisions/s", ours, per_s, "1.1 x numpy best fit", True))
-        least = min(row["over_bound_pct"] for row in others.values())
-        most = max(row["first_reject_cpu_pct"] for row in others.values())
+        best_over_bound = min(row["over_bound_pct"] for row in others.values())
+        best_first_reject = max(row["first_reject_cpu_pct"] for row in others.values())
         goals.append(
-            Goal("residue, nodes over the bound, %", best["residue"]["over_bound_pct"], least, "best baseline")
+            Goal(
+                "residue, nodes over the bound, %", best["residue"]["over_bound_pct"], best_over_bound, "best baseline"
+            )
         )
         ours = best["residue"]["first_reject_cpu_pct"]
-        goals.append(Goal("residue, CPU at the first reject, %", ours, most, "best baseline", True))
+        goals.append(Goal("residue, CPU at the first reject, %", ours, best_first_reject, "best baseline", True))
     return goals
 
 
@@ -394,12 +398,12 @@ def main() -> None:
     parts = {
         "speed": list(speed()),
         "growth": list(growth()),
-        "rivals": list(rivals(options.numpy, options.seeds)),
+        "rivals": list(baselines(options.numpy, options.seeds)),
         "packing": list(packing(options.seeds)),
     }
     if options.json:
-        told = {"benchmark": "placement", "seeds": options.seeds, **parts}
-        print(json.dumps({**told, "goals": as_json(goals(parts))}))
+        document = {"benchmark": "placement", "seeds": options.seeds, **parts}
+        print(json.dumps({**document, "goals": as_json(goals(parts))}))
     else:
         for title, rows in parts.items():
             table(title, rows)

@@ -46,7 +46,7 @@ SITE_PROGRAMS = ("supervise", "lxc-execute", "sh")
 """In the order in which they start; the last is the application."""
 
 
-class Seen(NamedTuple):
+class PerfEvent(NamedTuple):
     """A program at work, or one that `starts`; `at_s` on the monotonic clock."""
 
     program: str
@@ -55,19 +55,19 @@ class Seen(NamedTuple):
 
 
 @contextmanager
-def recorded(roots: list[psutil.Process]) -> Iterator[list[Seen]]:
+def recorded(roots: list[psutil.Process]) -> Iterator[list[PerfEvent]]:
     """Yield a list that has, after the block, what these processes, their offspring and the kernel did in it."""
     ours = {each.pid for root in roots for each in (root, *root.children(recursive=True))}
     kernel = {KERNEL_THREADS, *(each.pid for each in psutil.Process(KERNEL_THREADS).children())}
     named = {root.pid: "agents" for root in roots if root.pid != os.getpid()}
-    seen: list[Seen] = []
-    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as folder:
-        data, period_ns = str(Path(folder) / "perf.data"), str(int(SAMPLE_MS * 1e6))
+    events: list[PerfEvent] = []
+    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
+        data, period_ns = str(Path(directory) / "perf.data"), str(int(SAMPLE_MS * 1e6))
         record = ["perf", "record", "-q", "-a", "-k", "monotonic", "-e", "cpu-clock", "-c", period_ns, "-o", data]
         with subprocess.Popen(record) as perf:
             try:
                 time.sleep(1.0)
-                yield seen
+                yield events
             finally:
                 perf.send_signal(signal.SIGINT)
         script = ["perf", "script", "-i", data, "--show-task-events", "-F", "comm,pid,time"]
@@ -78,17 +78,17 @@ def recorded(roots: list[psutil.Process]) -> Iterator[list[Seen]]:
             for family in (ours, kernel):
                 (family.add if int(parent) in family else family.discard)(int(child))
         elif event in (None, "COMM") and pid != perf.pid and (pid in ours or pid in kernel):
-            seen.append(Seen("kernel" if pid in kernel else named.get(pid, program), at_s, event == "COMM"))
+            events.append(PerfEvent("kernel" if pid in kernel else named.get(pid, program), at_s, event == "COMM"))
 
 
 @contextmanager
 def profiled(title: str, tasks: int, roots: list[psutil.Process]) -> Iterator[None]:
     """Print each program's share of what runs in the block."""
-    with recorded(roots) as seen:
+    with recorded(roots) as events:
         begin_s = time.monotonic()
         yield
         end_s = time.monotonic()
-    samples = Counter(each.program for each in seen if not each.starts and begin_s <= each.at_s <= end_s)
+    samples = Counter(each.program for each in events if not each.starts and begin_s <= each.at_s <= end_s)
     shares = {program: count * SAMPLE_MS / tasks for program, count in samples.most_common()}
     rest_ms = (end_s - begin_s) * 1000 * len(os.sched_getaffinity(0)) / tasks - sum(shares.values())
     show(f"{title}, {tasks / (end_s - begin_s):.0f} per second", shares)
@@ -103,8 +103,8 @@ def show(title: str, shares: dict[str, float]) -> None:
 
 
 def elements(jobs: int) -> None:
-    with steps.ours(throughput.SBATCH_NODES, throughput.CPUS) as (run, folder):
-        sbatch = throughput.array_of_nothing(folder, jobs)
+    with steps.ours(throughput.SBATCH_NODES, throughput.CPUS) as (run, directory):
+        sbatch = throughput.array_of_nothing(directory, jobs)
         run(sbatch)
         with profiled("sbatch --array", jobs, [*agents(), psutil.Process()]):
             run(sbatch)
@@ -120,13 +120,15 @@ def own_containers(jobs: int) -> None:
 def sites() -> None:
     with lab(3, 4, "lxc"):
         front_end("cold", 2)  # the image gets to the nodes
-        with recorded(agents()) as seen:
+        with recorded(agents()) as events:
             spans = front_end("cold-spans", SITES)
     rounds = []
     for begin_s, end_s in spans:
-        started = (each for each in seen if each.starts and begin_s <= each.at_s <= end_s)
-        moments = [next(each.at_s for each in started if each.program.startswith(name)) for name in SITE_PROGRAMS]
-        rounds.append([1000 * (to - since) for since, to in zip([begin_s, *moments], [*moments, end_s], strict=True)])
+        started = (each for each in events if each.starts and begin_s <= each.at_s <= end_s)
+        start_times = [next(each.at_s for each in started if each.program.startswith(name)) for name in SITE_PROGRAMS]
+        rounds.append(
+            [1000 * (to - since) for since, to in zip([begin_s, *start_times], [*start_times, end_s], strict=True)]
+        )
     names = [f"until {name}" for name in (*SITE_PROGRAMS, "the response")]
     show("cold start of a new site", dict(zip(names, map(statistics.median, zip(*rounds, strict=True)), strict=True)))
 

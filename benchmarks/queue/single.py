@@ -53,11 +53,11 @@ def main() -> None:
     report(times, options.json)
 
 
-def take_turns(ways: dict[str, Callable[[], float]], rounds: int) -> Times:
+def take_turns(variants: dict[str, Callable[[], float]], rounds: int) -> Times:
     """Return milliseconds by way."""
-    times: Times = {name: [] for name in ways}
+    times: Times = {name: [] for name in variants}
     for number in range(rounds + WARM_UP):
-        for name, run in ways.items():
+        for name, run in variants.items():
             took_ms = run()
             time.sleep(PAUSE_S)
             if number >= WARM_UP:
@@ -68,19 +68,19 @@ def take_turns(ways: dict[str, Callable[[], float]], rounds: int) -> Times:
 def processes(rounds: int) -> Times:
     with ExitStack() as stack:
         client = stack.enter_context(lab(3, 16, "process"))
-        ways = {"fofoca, process": lambda: dated(client)}
-        if why := slurm.missing():
-            print(f"skipping Slurm: {why}", file=sys.stderr)
+        variants = {"fofoca, process": lambda: time_process_start(client)}
+        if reason := slurm.missing():
+            print(f"skipping Slurm: {reason}", file=sys.stderr)
         else:
-            rival = stack.enter_context(slurm.slurm(3, 16))
-            ways["srun"] = lambda: rival.srun() * 1000
-        return take_turns(ways, rounds)
+            slurm_cluster = stack.enter_context(slurm.slurm(3, 16))
+            variants["srun"] = lambda: slurm_cluster.srun() * 1000
+        return take_turns(variants, rounds)
 
 
-def dated(client: Client) -> float:
+def time_process_start(client: Client) -> float:
     begin = time.time()
     job_id = client.submit(job(["/bin/sh", "-c", "date +%s.%N"]))
-    client.ended(job_id)
+    client.wait(job_id)
     return (float(output(client, job_id)) - begin) * 1000
 
 
@@ -100,18 +100,18 @@ def containers(rounds: int) -> Times:
         runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{top.name[-8:]}")
         stack.callback(lambda: trio.run(runtime.purge))
         numbers = iter(range(10**6))
-        ways = {
-            "fofoca, lxc": lambda: stamped(client),
+        variants = {
+            "fofoca, lxc": lambda: time_container_start(client),
             "raw lxc-execute": lambda: trio.run(raw, runtime, image, next(numbers)),
         }
-        return take_turns(ways, rounds)
+        return take_turns(variants, rounds)
 
 
-def stamped(client: Client) -> float:
+def time_container_start(client: Client) -> float:
     body = job(["/bin/stamp"], 250, 64 << 20, image="stamp", network="none")
     begin = time.monotonic_ns()
     job_id = client.submit(body)
-    client.ended(job_id)
+    client.wait(job_id)
     return (int(output(client, job_id)) - begin) / 1e6
 
 

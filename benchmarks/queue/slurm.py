@@ -111,7 +111,7 @@ class Slurm:
     """A running one."""
 
     def __init__(self, top: Path, env: Mapping[str, str]) -> None:
-        self._top = self.folder = top
+        self._top = self.directory = top
         self._env = dict(env)
 
     def array(self, count: int) -> float:
@@ -171,13 +171,13 @@ def slurm(nodes: int, cpus: int) -> Iterator[Slurm]:
         yield Slurm(top, env)
     finally:
         for process in reversed(started):
-            _end(process)
+            _stop(process)
         shutil.rmtree(top, ignore_errors=True)
 
 
 def _configure(top: Path, nodes: int, cpus: int) -> None:
-    for folder in ("state", *(f"spool.n{number}" for number in range(1, nodes + 1))):
-        (top / folder).mkdir()
+    for directory in ("state", *(f"spool.n{number}" for number in range(1, nodes + 1))):
+        (top / directory).mkdir()
     key = top / "munge.key"
     key.write_bytes(os.urandom(128))
     key.chmod(0o400)
@@ -203,7 +203,7 @@ def _start(command: list[str], env: Mapping[str, str], top: Path) -> subprocess.
         return subprocess.Popen(command, env=dict(env), stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
     process.send_signal(signal.SIGTERM)
     try:
         process.wait(10)

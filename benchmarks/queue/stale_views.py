@@ -25,7 +25,7 @@ from typing import Any
 
 from goals import Goal, as_json, show
 
-from benchmarks.traces import OPENB, need
+from benchmarks.traces import OPENB, require_trace
 from scheduler import SchedulerConfig
 from scheduler.model.codec import decode
 from scheduler.model.events import MemberUp, SubmitJob
@@ -81,7 +81,7 @@ class Arrivals(Machines):
             self.kernel.at(at_s, self._submit, job, self.rng.choice(self.homes))
         self.kernel.run_until(at_s + 10.0)
 
-    def meet_all(self) -> None:
+    def introduce_all(self) -> None:
         """Let every node know how many there are."""
         for host in self.hosts.values():
             for other in self.hosts.values():
@@ -105,7 +105,7 @@ class Arrivals(Machines):
         super()._send(host, to, message)
 
 
-def played(homes: int, jobs: int, requests: list[Resources], paced_as: int = NODES) -> Row:
+def simulate(homes: int, jobs: int, requests: list[Resources], paced_as: int = NODES) -> Row:
     """Play with so many homes, and the reports of so many nodes."""
     began = time.process_time()
     run = Arrivals(homes, jobs, requests, paced_as)
@@ -131,7 +131,7 @@ def argmax(homes: int, jobs: int, requests: list[Resources], seed: int = 1) -> R
     mean_cpu_milli = sum(each.cpu_milli for each in requests) / len(requests)
     run_s = LOAD * NODES * NODE.cpu_milli / (PER_SECOND * mean_cpu_milli)
     free = [(NODE.cpu_milli, NODE.memory_bytes)] * NODES
-    views, heard_s = [list(free) for _ in range(homes)], [home / homes for home in range(homes)]
+    views, refreshed_s = [list(free) for _ in range(homes)], [home / homes for home in range(homes)]
     running: list[tuple[float, int, int, int]] = []
     now, refusals, unplaced = 0.0, 0, 0
     for _ in range(jobs):
@@ -140,8 +140,8 @@ def argmax(homes: int, jobs: int, requests: list[Resources], seed: int = 1) -> R
             _, node, cpu, memory = heapq.heappop(running)
             free[node] = free[node][0] + cpu, free[node][1] + memory
         home, need = rng.randrange(homes), rng.choice(requests)
-        if now >= heard_s[home] + 1:
-            views[home], heard_s[home] = list(free), now - (now - heard_s[home]) % 1
+        if now >= refreshed_s[home] + 1:
+            views[home], refreshed_s[home] = list(free), now - (now - refreshed_s[home]) % 1
         cpu, memory = need.cpu_milli, need.memory_bytes
         fitting = [(c / NODE.cpu_milli + m / NODE.memory_bytes, at) for at, (c, m) in enumerate(views[home])
                    if c >= cpu and m >= memory]  # fmt: skip
@@ -164,10 +164,10 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--jobs", type=int, default=8000)
     options = parser.parse_args()
-    need(PODS)
+    require_trace(PODS)
     requests = sizes()
-    rows = [played(1, options.jobs, requests)]
-    rows += [played(10, options.jobs, requests, paced_as) for paced_as in (NODES, 1000, 10_000)]
+    rows = [simulate(1, options.jobs, requests)]
+    rows += [simulate(10, options.jobs, requests, paced_as) for paced_as in (NODES, 1000, 10_000)]
     rows.append(argmax(10, options.jobs, requests))
     goals = [
         Goal("refusals per placement", rows[1][REFUSALS], 0.1, f"argmax {rows[-1][REFUSALS]}"),

@@ -58,18 +58,18 @@ def main() -> None:
     parser.add_argument("--calls", type=int, default=30)
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
-    with ours() as (run, folder):
-        rows = {"fofoca": measured(run, folder, options)}
-    if why := slurm.missing():
-        print(f"skipping Slurm: {why}", file=sys.stderr)
+    with fofoca_lab() as (run, directory):
+        rows = {"fofoca": measure(run, directory, options)}
+    if reason := slurm.missing():
+        print(f"skipping Slurm: {reason}", file=sys.stderr)
     else:
-        with slurm.slurm(1, CPUS) as rival:
-            rows["slurm"] = measured(rival.run, rival.folder, options)
+        with slurm.slurm(1, CPUS) as slurm_cluster:
+            rows["slurm"] = measure(slurm_cluster.run, slurm_cluster.folder, options)
     report(rows, options.json)
 
 
 @contextmanager
-def ours(nodes: int = 1, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
+def fofoca_lab(nodes: int = 1, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
     """Yield what runs a command as an account of its own on a lab's node, and its home."""
     name, commands = f"bench{os.getpid() % 100_000}", Path(f"/tmp/fofoca-bench-{os.getpid()}")
     fofoca = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
@@ -91,22 +91,22 @@ def ours(nodes: int = 1, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
         subprocess.run(["userdel", "--remove", name], check=False, capture_output=True)
 
 
-def measured(run: Run, folder: Path, asked: argparse.Namespace) -> Row:
-    steps, calls = asked.steps, asked.calls
-    script, out = folder / "steps.sh", folder / "steps.out"
+def measure(run: Run, directory: Path, options: argparse.Namespace) -> Row:
+    steps, calls = options.steps, options.calls
+    script, out = directory / "steps.sh", directory / "steps.out"
     script.write_text(SCRIPT.format(cpus=CPUS, steps=steps))
-    run(["sbatch", "-Q", "--wait", "-D", str(folder), "-o", str(out), str(script)])
+    run(["sbatch", "-Q", "--wait", "-D", str(directory), "-o", str(out), str(script)])
     begin, middle, end = (int(each) / 1e9 for each in out.read_text().split())
-    held = ["sbatch", "-Q", "-H", "-D", str(folder), "-o", "/dev/null", "--mem=8M", str(script)]
+    held = ["sbatch", "-Q", "-H", "-D", str(directory), "-o", "/dev/null", "--mem=8M", str(script)]
     run(held)
-    (folder / "start.sh").write_text(f"#!/bin/bash\ndate +%s%N >{folder}/started\n")
-    start = ["sbatch", "-Q", "--wait", "-D", str(folder), "-o", "/dev/null", "--mem=8M", str(folder / "start.sh")]
+    (directory / "start.sh").write_text(f"#!/bin/bash\ndate +%s%N >{directory}/started\n")
+    start = ["sbatch", "-Q", "--wait", "-D", str(directory), "-o", "/dev/null", "--mem=8M", str(directory / "start.sh")]
     return {
         "steps_per_s": steps / (middle - begin),
         "steps_per_s_8_at_once": steps / (end - middle),
         "squeue_ms": _median(run, calls, ["squeue"]),
         "sbatch_ms": _median(run, calls, held),
-        "sbatch_to_start_ms": _median(run, STARTS, [str(folder / "started"), *start], START_TIMER),
+        "sbatch_to_start_ms": _median(run, STARTS, [str(directory / "started"), *start], START_TIMER),
     }
 
 
@@ -127,8 +127,10 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
         Goal("squeue, ms", row["squeue_ms"], 60, "the target"),
     ]
     if "slurm" in rows:
-        most_ms = 0.3 * rows["slurm"]["sbatch_to_start_ms"]
-        goals.append(Goal("sbatch to the script's first line, ms", row["sbatch_to_start_ms"], most_ms, "0.3 x Slurm's"))
+        limit_ms = 0.3 * rows["slurm"]["sbatch_to_start_ms"]
+        goals.append(
+            Goal("sbatch to the script's first line, ms", row["sbatch_to_start_ms"], limit_ms, "0.3 x Slurm's")
+        )
     return goals
 
 
@@ -138,8 +140,8 @@ def report(rows: dict[str, Row], in_json: bool) -> None:
         return
     names = list(rows["fofoca"])
     print(f"{'':10}" + "".join(f"{name:>24}" for name in names))
-    for who, row in rows.items():
-        print(f"{who:10}" + "".join(f"{row[name]:24.1f}" for name in names))
+    for system, row in rows.items():
+        print(f"{system:10}" + "".join(f"{row[name]:24.1f}" for name in names))
     show(goals(rows))
 
 

@@ -43,33 +43,33 @@ def main() -> None:
     jobs, connections, rounds = options.jobs, options.connections, options.rounds
     rows: dict[str, Row] = {}
     with lab(1, 16, "process"):
-        held, many_held = json.dumps(job(["/bin/true"], **HELD)).encode(), many(HELD)
-        one, many_waiting = json.dumps(job(["/bin/true"], **WAITING)).encode(), many(WAITING)
-        rows["one by one, held"] = measured(rounds, jobs, lambda: send(held, jobs, connections))
-        rows["batches, held"] = measured(rounds, 2 * jobs, lambda: send(many_held, 2 * jobs // BATCH, 2))
-        rows["one by one"] = measured(rounds, jobs, lambda: send(one, jobs, connections))
-        rows["one connection"] = measured(rounds, jobs // 10, lambda: send(one, jobs // 10, 1))
-        rows["batches"] = measured(rounds, 2 * jobs, lambda: send(many_waiting, 2 * jobs // BATCH, 2))
-        rows["array of 100,000"] = accepted(100_000, rounds)
-        rows["array of 1,000,000"] = accepted(1_000_000, 1)
-    if why := slurm.missing():
-        print(f"skipping Slurm: {why}", file=sys.stderr)
+        held, many_held = json.dumps(job(["/bin/true"], **HELD)).encode(), encode_batch(HELD)
+        one, many_waiting = json.dumps(job(["/bin/true"], **WAITING)).encode(), encode_batch(WAITING)
+        rows["one by one, held"] = measure(rounds, jobs, lambda: send(held, jobs, connections))
+        rows["batches, held"] = measure(rounds, 2 * jobs, lambda: send(many_held, 2 * jobs // BATCH, 2))
+        rows["one by one"] = measure(rounds, jobs, lambda: send(one, jobs, connections))
+        rows["one connection"] = measure(rounds, jobs // 10, lambda: send(one, jobs // 10, 1))
+        rows["batches"] = measure(rounds, 2 * jobs, lambda: send(many_waiting, 2 * jobs // BATCH, 2))
+        rows["array of 100,000"] = measure_array(100_000, rounds)
+        rows["array of 1,000,000"] = measure_array(1_000_000, 1)
+    if reason := slurm.missing():
+        print(f"skipping Slurm: {reason}", file=sys.stderr)
     else:
-        with slurm.slurm(1, 16) as rival:
-            rows["slurm, C API"] = summary([rival.submit_held(1000) for _ in range(rounds)])
+        with slurm.slurm(1, 16) as slurm_cluster:
+            rows["slurm, C API"] = summary([slurm_cluster.submit_held(1000) for _ in range(rounds)])
     report(rows, options.json)
 
 
-def many(more: dict[str, Any]) -> bytes:
+def encode_batch(fields: dict[str, Any]) -> bytes:
     """Return a list of jobs, no two alike."""
-    return json.dumps([job(["/bin/echo", str(number)], **more) for number in range(BATCH)]).encode()
+    return json.dumps([job(["/bin/echo", str(number)], **fields) for number in range(BATCH)]).encode()
 
 
 def summary(rates: list[float]) -> Row:
     return {"jobs_per_s": statistics.median(rates), "slowest": min(rates), "fastest": max(rates)}
 
 
-def measured(rounds: int, jobs: int, run: Callable[[], None]) -> Row:
+def measure(rounds: int, jobs: int, run: Callable[[], None]) -> Row:
     rates, cpu_s = [], agents_cpu_s()
     for _ in range(rounds):
         begin = time.monotonic()
@@ -95,7 +95,7 @@ def send(body: bytes, count: int, connections: int) -> None:
         thread.join()
 
 
-def accepted(tasks: int, rounds: int) -> Row:
+def measure_array(tasks: int, rounds: int) -> Row:
     """Return how long an array takes until it is durable and has its id."""
     client, times_ms = Client(), []
     for _ in range(rounds):
@@ -121,12 +121,12 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
 
 def report(rows: dict[str, Row], in_json: bool) -> None:
     if in_json:
-        figures = {f"{who}: {what}": round(v, 2) for who, row in rows.items() for what, v in row.items()}
+        figures = {f"{variant}: {metric}": round(v, 2) for variant, row in rows.items() for metric, v in row.items()}
         print(json.dumps({**figures, "goals": as_json(goals(rows))}))
         return
     print(f"submissions to one node, durable; load {os.getloadavg()[0]:.1f}")
-    for who, row in rows.items():
-        print(f"{who:22}" + "   ".join(f"{what} {value:,.2f}" for what, value in row.items()))
+    for variant, row in rows.items():
+        print(f"{variant:22}" + "   ".join(f"{metric} {value:,.2f}" for metric, value in row.items()))
     show(goals(rows))
 
 

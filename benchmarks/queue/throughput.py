@@ -95,14 +95,16 @@ def main() -> None:
     rows: dict[str, Row] = {}
     runtimes = options.runtimes.split(",")
     for runtime in runtimes:
-        measure = elements if runtime == "sbatch" else partial(ours, runtime)
+        measure = measure_sbatch if runtime == "sbatch" else partial(ours, runtime)
         rows |= measure(options.jobs, options.rounds)
     if "sbatch" in runtimes:
-        if why := slurm.missing():
-            print(f"skipping Slurm: {why}", file=sys.stderr)
+        if reason := slurm.missing():
+            print(f"skipping Slurm: {reason}", file=sys.stderr)
         else:
-            with slurm.slurm(SBATCH_NODES, CPUS) as rival:
-                rows["slurm"] = summary([options.jobs / rival.array(options.jobs) for _ in range(options.rounds)])
+            with slurm.slurm(SBATCH_NODES, CPUS) as slurm_cluster:
+                rows["slurm"] = summary(
+                    [options.jobs / slurm_cluster.array(options.jobs) for _ in range(options.rounds)]
+                )
     if options.hyperqueue:
         rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, options.rounds)
     if "lxc" in runtimes:
@@ -121,11 +123,11 @@ def ours(runtime: str, jobs: int, rounds: int) -> dict[str, Row]:
         kinds = {"fofoca, lxc": CONTAINER, "fofoca, lxc, --reuse": {**CONTAINER, "reuse": True}}
     figures = {}
     with lab(NODES, CPUS, runtime) as client:
-        for name, more in kinds.items():
-            run_array(client, 64, more)  # images are fetched, connections made
-            count = min(jobs, RAW_COUNT) if more == CONTAINER else jobs
+        for name, fields in kinds.items():
+            run_array(client, 64, fields)  # images are fetched, connections made
+            count = min(jobs, RAW_COUNT) if fields == CONTAINER else jobs
             cpu_s, all_s = agents_cpu_s(), agents_cpu_s(with_children=True)
-            rates = [run_array(client, count, more) for _ in range(rounds)]
+            rates = [run_array(client, count, fields) for _ in range(rounds)]
             time.sleep(1.0)  # what is removed behind the last ends counts
             figures[name] = {
                 **summary(rates),
@@ -135,31 +137,31 @@ def ours(runtime: str, jobs: int, rounds: int) -> dict[str, Row]:
     return figures
 
 
-def elements(jobs: int, rounds: int) -> dict[str, Row]:
-    with steps.ours(SBATCH_NODES, CPUS) as (run, folder):
-        sbatch = array_of_nothing(folder, jobs)
+def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
+    with steps.ours(SBATCH_NODES, CPUS) as (run, directory):
+        sbatch = empty_array_command(directory, jobs)
         return {"fofoca, sbatch": summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, sbatch)])}
 
 
-def array_of_nothing(folder: Path, jobs: int) -> list[str]:
+def empty_array_command(directory: Path, jobs: int) -> list[str]:
     """Write its script; return the command that submits it and waits."""
     # Below 30M an element's limit of memory is above its request, and it comes in no range.
-    (folder / "nothing.sh").write_text("#!/bin/sh\nexit 0\n")
+    (directory / "nothing.sh").write_text("#!/bin/sh\nexit 0\n")
     return ["sbatch", "-Q", "--wait", f"--array=1-{jobs}", "-o", "/dev/null", "--mem=64M", "nothing.sh"]
 
 
-def run_array(client: Client, jobs: int, more: dict[str, object]) -> float:
+def run_array(client: Client, jobs: int, fields: dict[str, object]) -> float:
     """Return jobs a second."""
-    body = job(["/bin/true"], array=f"0-{jobs - 1}", **more)
+    body = job(["/bin/true"], array=f"0-{jobs - 1}", **fields)
     begin = time.monotonic()
-    state = client.ended(client.submit(body))
+    state = client.wait(client.submit(body))
     assert state == "succeeded", state
     return jobs / (time.monotonic() - begin)
 
 
 def hyperqueue(python: str, jobs: int, rounds: int) -> Row:
-    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as folder:
-        script = Path(folder) / "rival.py"
+    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
+        script = Path(directory) / "rival.py"
         script.write_text(HYPERQUEUE)
         arguments = [str(number) for number in (jobs, rounds, NODES, CPUS)]
         done = subprocess.run([python, script, *arguments], capture_output=True, text=True, check=True)
@@ -220,31 +222,31 @@ def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
 def goals(rows: dict[str, Row]) -> list[Goal]:
     """Beside Slurm, HyperQueue, and LXC with nobody around it: those of them that ran."""
 
-    def beside(ours: str, rival: str, times: float) -> list[Goal]:
+    def compare(ours: str, rival: str, times: float) -> list[Goal]:
         if ours not in rows or rival not in rows:
             return []
         bound = times * rows[rival]["jobs_per_s"]
         return [Goal(f"{ours}, jobs/s", rows[ours]["jobs_per_s"], bound, f"{times:g} x {rival}", at_least=True)]
 
     return [
-        *beside("fofoca, process", "hyperqueue", 2.0),
-        *beside("fofoca, lxc, --reuse", "hyperqueue", 1.5),
-        *beside("fofoca, sbatch", "slurm", 10.0),
-        *beside("fofoca, lxc", "raw lxc-execute", 0.9),
+        *compare("fofoca, process", "hyperqueue", 2.0),
+        *compare("fofoca, lxc, --reuse", "hyperqueue", 1.5),
+        *compare("fofoca, sbatch", "slurm", 10.0),
+        *compare("fofoca, lxc", "raw lxc-execute", 0.9),
     ]
 
 
 def report(rows: dict[str, Row], jobs: int, in_json: bool) -> None:
     if in_json:
-        figures = {f"{who}: {what}": round(v, 1) for who, row in rows.items() for what, v in row.items()}
+        figures = {f"{system}: {metric}": round(v, 1) for system, row in rows.items() for metric, v in row.items()}
         print(json.dumps({"jobs": jobs, **figures, "goals": as_json(goals(rows))}))
         return
     print(f"{jobs} short jobs as one array, eight nodes; load before {os.getloadavg()[2]:.1f}")
     print(f"{'':22}{'jobs/s':>9}{'slowest':>9}{'fastest':>9}{'agents ms/job':>15}{'CPU ms/job':>12}")
-    for who, row in rows.items():
+    for system, row in rows.items():
         cpu_ms = f"{row['agents_cpu_ms_per_job']:15.2f}" if "agents_cpu_ms_per_job" in row else " " * 15
         cpu_ms += f"{row['cpu_ms_per_job']:12.2f}" if "cpu_ms_per_job" in row else ""
-        print(f"{who:22}{row['jobs_per_s']:9.1f}{row['slowest']:9.1f}{row['fastest']:9.1f}{cpu_ms}")
+        print(f"{system:22}{row['jobs_per_s']:9.1f}{row['slowest']:9.1f}{row['fastest']:9.1f}{cpu_ms}")
     show(goals(rows))
 
 

@@ -45,11 +45,11 @@ def free_port() -> int:
         return int(held.getsockname()[1])
 
 
-def configuration(folder: Path) -> str:
+def configuration(directory: Path) -> str:
     """Write an agent's configuration; return where."""
-    path = folder / "agent.toml"
+    path = directory / "agent.toml"
     path.write_text(
-        f'[node]\nname = "n1"\ndata_dir = "{folder}/data"\n[gossip]\nport = {free_port()}\n'
+        f'[node]\nname = "n1"\ndata_dir = "{directory}/data"\n[gossip]\nport = {free_port()}\n'
         f'[api]\nport = {free_port()}\n[runtime]\nkind = "process"\n'
     )
     return str(path)
@@ -67,13 +67,13 @@ def start(checkout: Path | None) -> Cost:
         process = subprocess.Popen(command, env=environment, cwd=checkout, stderr=subprocess.PIPE, text=True)
         try:
             assert process.stderr is not None
-            told = []
+            log_lines = []
             for line in process.stderr:
-                told.append(line)
+                log_lines.append(line)
                 if READY.search(line):
                     break
             else:
-                raise SystemExit(f"The agent of {checkout} exited before it was ready:\n{''.join(told)}")
+                raise SystemExit(f"The agent of {checkout} exited before it was ready:\n{''.join(log_lines)}")
             ready_s = time.perf_counter() - began_s
             cpu_ms = cpu_ms_of(process.pid)
             time.sleep(REST_S)

@@ -45,7 +45,7 @@ from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.supervisor import build
 
-TOGETHER = 8
+CONCURRENCY = 8
 WARM_UP = 2
 RAW, RUNTIME, AGENTS = "lxc-execute", "fofoca-runtime", "fofoca-agents"
 PROGRAMS = {name: name.replace("docker", "dockerd") for name in RIVALS}
@@ -90,7 +90,7 @@ def measure(ways: dict[str, Run], rounds: int, many: int) -> Figures:
     figures: Figures = {}
     for name, run in ways.items():
         figures[name] = one_by_one(took[name])
-        figures[name]["together_per_s"] = together_per_s(run, many)
+        figures[name]["together_per_s"] = concurrent_per_s(run, many)
     return figures
 
 
@@ -105,12 +105,12 @@ def one_by_one(took: list[Took]) -> dict[str, float]:
     }
 
 
-def together_per_s(run: Run, many: int) -> float:
+def concurrent_per_s(run: Run, many: int) -> float:
     """How many a second, eight at a time; what a way does outside of its clock is not counted where it says so."""
     prepare = getattr(run, "prepare", None)
     if prepare is not None:
         prepare(range(1000, 1000 + many))
-    with ThreadPoolExecutor(TOGETHER) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         began_s = time.monotonic()
         list(pool.map(run, range(1000, 1000 + many)))
         return many / (time.monotonic() - began_s)
@@ -144,14 +144,14 @@ def ours(top: Path, image: Path) -> Iterator[dict[str, Run]]:
     raw = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
     loop = Loop()
     try:
-        yield {RUNTIME: ByRuntime(runtime, loop, image), RAW: Raw(raw, loop, image)}
+        yield {RUNTIME: RuntimeRunner(runtime, loop, image), RAW: RawLxcRunner(raw, loop, image)}
     finally:
         loop.run(runtime.purge)
         loop.run(raw.purge)
         loop.close()
 
 
-class ByRuntime:
+class RuntimeRunner:
     """Our runtime alone, without an agent: prepare, start, wait, remove."""
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
@@ -173,7 +173,7 @@ class ByRuntime:
         return Took((stamp - begin) / 1e6, (end - begin) / 1e6)
 
 
-class Raw:
+class RawLxcRunner:
     """`lxc-execute` alone. Many at once are prepared before the clock starts, and removed with the runtime."""
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:

@@ -39,24 +39,24 @@ NAMESPACES = ("pid", "network", "ipc", "uts", "mount")
 CAPABILITIES = ("CAP_KILL", "CAP_NET_BIND_SERVICE", "CAP_SETUID", "CAP_SETGID")
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Milliseconds from the request."""
 
     running_ms: float
     exit_ms: float
 
 
-Run = Callable[[int], Took]
+Run = Callable[[int], Timing]
 
 
-def timed(command: Sequence[object], env: dict[str, str] | None = None) -> Took:
+def timed(command: Sequence[object], env: dict[str, str] | None = None) -> Timing:
     """Run a command that prints the stamp."""
     begin = time.monotonic_ns()
     done = subprocess.run(list(map(str, command)), env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     end = time.monotonic_ns()
     if done.returncode:
         raise SystemExit(f"{command[0]} exited with status {done.returncode}: {done.stderr.decode()[-400:]}")
-    return Took((int(done.stdout) - begin) / 1e6, (end - begin) / 1e6)
+    return Timing((int(done.stdout) - begin) / 1e6, (end - begin) / 1e6)
 
 
 def make_stamp_image(path: Path) -> Path:
@@ -90,12 +90,12 @@ def _oci(command: Sequence[object], bundle: Path, image: Path) -> Run:
     bundle.mkdir()
     group = f"ffbench-{bundle.name}"
 
-    def run(number: int) -> Took:
-        own = bundle / f"{number}-{threading.get_ident()}"
-        own.mkdir()
-        (own / "config.json").write_text(json.dumps(oci_config(image, f"/{group}/{own.name}")))
-        took = timed([*command, "run", "-b", own, f"{group}-{own.name}"])
-        shutil.rmtree(own)
+    def run(number: int) -> Timing:
+        run_bundle = bundle / f"{number}-{threading.get_ident()}"
+        run_bundle.mkdir()
+        (run_bundle / "config.json").write_text(json.dumps(oci_config(image, f"/{group}/{run_bundle.name}")))
+        took = timed([*command, "run", "-b", run_bundle, f"{group}-{run_bundle.name}"])
+        shutil.rmtree(run_bundle)
         return took
 
     return run
@@ -103,12 +103,12 @@ def _oci(command: Sequence[object], bundle: Path, image: Path) -> Run:
 
 def oci_config(image: Path, group: str) -> dict[str, object]:
     """Return what the OCI runtimes get: namespaces but the users', limits, few capabilities, a read-only root."""
-    kept = dict.fromkeys(("bounding", "effective", "permitted"), CAPABILITIES)
+    capabilities = dict.fromkeys(("bounding", "effective", "permitted"), CAPABILITIES)
     mounts = [("/proc", "proc", []), ("/dev", "tmpfs", ["nosuid", "mode=755"]), ("/tmp", "tmpfs", ["size=16m"])]
     return {
         "ociVersion": "1.0.2",
         "process": {
-            "args": ["/bin/stamp"], "cwd": "/", "user": {"uid": 0, "gid": 0}, "capabilities": kept,
+            "args": ["/bin/stamp"], "cwd": "/", "user": {"uid": 0, "gid": 0}, "capabilities": capabilities,
             "rlimits": [{"type": "RLIMIT_NOFILE", "hard": 1024, "soft": 1024}], "noNewPrivileges": True,
         },
         "root": {"path": str(image), "readonly": True},
@@ -149,8 +149,10 @@ def docker(top: Path, image: Path) -> Iterator[Run]:
     home.mkdir()
     address = f"unix://{home}/d.sock"
     options = ["--iptables=false", "--ip6tables=false", "--ip-masq=false", "--bridge=none", "--storage-driver=overlay2"]
-    places = ["--data-root", home / "data", "--exec-root", home / "exec", "-H", address, "-p", home / "pid"]
-    daemon = subprocess.Popen(["dockerd", *places, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    path_options = ["--data-root", home / "data", "--exec-root", home / "exec", "-H", address, "-p", home / "pid"]
+    daemon = subprocess.Popen(
+        ["dockerd", *path_options, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     client = ["docker", "-H", address]
     try:
         _wait_until(lambda: (home / "d.sock").exists() and not _run_quietly([*client, "version"]))
@@ -169,8 +171,16 @@ def docker(top: Path, image: Path) -> Iterator[Run]:
 def podman(top: Path, image: Path) -> Iterator[Run]:
     """Run one container by podman and runc."""
     home = top / "podman"
-    places = ["--root", home / "root", "--runroot", home / "run"]
-    client = ["podman", *places, "--cgroup-manager", "cgroupfs", "--storage-driver", "overlay", "--events-backend=file"]
+    path_options = ["--root", home / "root", "--runroot", home / "run"]
+    client = [
+        "podman",
+        *path_options,
+        "--cgroup-manager",
+        "cgroupfs",
+        "--storage-driver",
+        "overlay",
+        "--events-backend=file",
+    ]
     try:
         _import_tar([*client, "import", "-", "stamp:1"], image)
         limits = [*ULIMITS, "--log-driver", "none", "--memory", "64m", "--cpus", "1", "--pids-limit", "64"]
@@ -204,4 +214,4 @@ def _wait_until(condition: Callable[[], bool], deadline_s: float = 30.0) -> None
         time.sleep(0.1)
 
 
-RIVALS = {"crun": crun, "runc": runc, "podman": podman, "docker": docker}
+OTHER_RUNTIMES = {"crun": crun, "runc": runc, "podman": podman, "docker": docker}

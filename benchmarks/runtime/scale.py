@@ -32,7 +32,7 @@ from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
 
-TOGETHER = 8
+CONCURRENCY = 8
 SAMPLES = 20
 PAUSE_S = 0.05
 TARGETS = {"ratio": 1.5, "sample of all ms": 30, "memory of a supervisor KiB": 1024, "stop all s": 10}
@@ -69,41 +69,41 @@ def main() -> None:
     print(f"{'':44}{'median':>9}{'quartiles':>18}   target")
     for name, (median, *quartiles) in figures.items():
         row = f"{name:44}{median:9.2f}" + "".join(f"{each:9.2f}" for each in quartiles)
-        target = next((most for end, most in TARGETS.items() if name.endswith(end)), None)
+        target = next((limit for end, limit in TARGETS.items() if name.endswith(end)), None)
         print(row if target is None else f"{row:71} < {target:g} {'met' if median < target else 'MISSED'}")
 
 
 async def measure(top: Path, containers: int, rounds: int, network: bool) -> Figures:
     runtime = LxcRuntime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
-    alone = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
-    race = Race(runtime, alone, make_image(top / "image"), network)
+    raw_runtime = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
+    race = Race(runtime, raw_runtime, make_image(top / "image"), network)
     running: list[ContainerSpec] = []
     figures: Figures = {}
     try:
         for level in sorted({1, containers // 3, containers}):
             more = [race.spec() for _ in range(level - len(running))]
-            await all_of(more, race.start, TOGETHER)
+            await apply_to_all(more, race.start, CONCURRENCY)
             running += more
             figures |= await race.run(f"with {level} running", 1, 4 * rounds)
-            figures |= await race.run(f"with {level} running", TOGETHER, rounds)
+            figures |= await race.run(f"with {level} running", CONCURRENCY, rounds)
         figures["sample of all ms"] = quartiles(sample_ms(runtime, containers))
         figures["memory of a supervisor KiB"] = quartiles(pss_kib(runtime, running))
         began_cpu_s = time.process_time()
-        figures["stop all s"] = (await all_of(running, race.end, containers),)
+        figures["stop all s"] = (await apply_to_all(running, race.end, containers),)
         figures["stop all own CPU s"] = (time.process_time() - began_cpu_s,)
     finally:
         with trio.CancelScope(shield=True):
             await runtime.purge()
-            await alone.purge()
+            await raw_runtime.purge()
     return figures
 
 
 class Race:
     """Starts containers in turns: by our runtime, and by bare lxc-execute."""
 
-    def __init__(self, runtime: LxcRuntime, alone: LxcRuntime, image: Path, network: bool) -> None:
+    def __init__(self, runtime: LxcRuntime, raw_runtime: LxcRuntime, image: Path, network: bool) -> None:
         self.runtime = runtime
-        self._alone = alone
+        self._raw_runtime = raw_runtime
         self._image = image
         self._network = network
         self._numbers = count(1)
@@ -113,28 +113,28 @@ class Race:
         number = next(self._numbers)
         return spec(f"c.{number}", self._image, self._network, SLEEP, f"10.213.{number >> 8}.{number & 255}/16")
 
-    async def run(self, what: str, together: int, rounds: int) -> Figures:
+    async def run(self, label: str, concurrency: int, rounds: int) -> Figures:
         """Milliseconds for each container, and what ours take of raw ones."""
         ours, raw = list[float](), list[float]()
         for number in range(rounds):
-            mine, others = ([self.spec() for _ in range(together)] for _ in range(2))
-            await all_of(others, self._alone.prepare, together)
+            mine, others = ([self.spec() for _ in range(concurrency)] for _ in range(2))
+            await apply_to_all(others, self._raw_runtime.prepare, concurrency)
             sides = [(ours, mine, self.start), (raw, others, self.start_raw)]
             for taken, containers, step in sides if number % 2 else reversed(sides):
                 await trio.sleep(PAUSE_S)
-                taken.append(await all_of(containers, step, together) * 1000 / together)
+                taken.append(await apply_to_all(containers, step, concurrency) * 1000 / concurrency)
             await self.remove(mine, others)
         ratios = [mine / other for mine, other in zip(ours, raw, strict=True)]
         named = {"ours ms": ours, "raw ms": raw, "ratio": ratios}
-        return {f"{what}, {together} at a time, {name}": quartiles(values) for name, values in named.items()}
+        return {f"{label}, {concurrency} at a time, {name}": quartiles(values) for name, values in named.items()}
 
     async def start(self, container: ContainerSpec) -> None:
         await self.runtime.prepare(container)
         await self.runtime.start(container)
 
     async def start_raw(self, container: ContainerSpec) -> None:
-        directory = self._alone._directory(container.name)
-        command, env = self._alone._command(container, directory)
+        directory = self._raw_runtime._directory(container.name)
+        command, env = self._raw_runtime._command(container, directory)
         ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)
         self._raw.append(subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL))
         await trio.lowlevel.wait_readable(ready)
@@ -145,7 +145,7 @@ class Race:
             process.kill()
             process.wait()
         self._raw.clear()
-        for runtime, containers in ((self.runtime, mine), (self._alone, others)):
+        for runtime, containers in ((self.runtime, mine), (self._raw_runtime, others)):
             for container in containers:
                 runtime._cgroups.kill(container.name)
                 await runtime.remove(container.name)
@@ -157,18 +157,18 @@ class Race:
         await self.runtime.wait(container.name)
 
 
-async def all_of(containers: Iterable[ContainerSpec], step: Step, together: int) -> float:
+async def apply_to_all(containers: Iterable[ContainerSpec], step: Step, concurrency: int) -> float:
     """Take a step with each, so many at a time; the seconds it took."""
-    limit = trio.CapacityLimiter(together)
+    limit = trio.CapacityLimiter(concurrency)
 
-    async def one(container: ContainerSpec) -> None:
+    async def apply(container: ContainerSpec) -> None:
         async with limit:
             await step(container)
 
     began_s = time.perf_counter()
     async with trio.open_nursery() as nursery:
         for container in containers:
-            nursery.start_soon(one, container)
+            nursery.start_soon(apply, container)
     return time.perf_counter() - began_s
 
 

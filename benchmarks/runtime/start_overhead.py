@@ -26,7 +26,7 @@ import trio
 from node.base.host.cgroups import remove_tree
 from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.network.interface import NetworkSpec
-from node.containers.runtime.lxc.cgroup_joiner import Joining
+from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
@@ -57,25 +57,25 @@ def main() -> None:
 async def measure(top: Path, rounds: int, network: bool) -> Times:
     image = make_image(top / "image")
     runtime = LxcRuntime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
-    alone = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
+    raw_runtime = raw_lxc_runtime(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
     times: Times = {"ours to running": [], "raw to running": [], "ours to exit": [], "raw to exit": []}
     try:
         for number in range(rounds + 1):
             ours = await run_ours(runtime, spec(f"o.{number}", image, network))
-            raw = await run_raw(alone, spec(f"r.{number}", image, network))
+            raw = await run_raw(raw_runtime, spec(f"r.{number}", image, network))
             if number:  # the first round makes the shared mount
                 for key, value in zip(times, (ours[0], raw[0], ours[1], raw[1]), strict=True):
                     times[key].append(value * 1000)
     finally:
         await runtime.purge()
-        await alone.purge()
+        await raw_runtime.purge()
     return times
 
 
-def for_lxc_alone(root: Path, program: Sequence[str], cgroup_root: str) -> LxcRuntime:
+def raw_lxc_runtime(root: Path, program: Sequence[str], cgroup_root: str) -> LxcRuntime:
     """Return a runtime whose configurations `lxc-execute` can carry out by itself, control groups included."""
     runtime = LxcRuntime(root, program, cgroup_root)
-    runtime._join = Joining(None, runtime._cgroups)
+    runtime._joiner = CgroupJoiner(None, runtime._cgroups)
     return runtime
 
 

@@ -43,12 +43,12 @@ def main() -> None:
     parser.add_argument("--network", choices=("bridge", "none"), default="bridge")
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as folder:
-        top = Path(folder)
+    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
+        top = Path(directory)
         top.chmod(0o711)
         with agents(make_stamp_image(top / "image"), options.network) as run:
             took = [run(number) for number in range(options.rounds + WARM_UP)][WARM_UP:]
-            summary = {"jobs_per_s": jobs_per_s(options.jobs), **at_rest(), "disk_sync_ms": disk_sync_ms(top)}
+            summary = {"jobs_per_s": jobs_per_s(options.jobs), **measure_idle(), "disk_sync_ms": disk_sync_ms(top)}
     report([each.running_ms for each in took], summary, options.json)
 
 
@@ -129,7 +129,7 @@ def jobs_per_s(count: int) -> float:
     return count / (time.monotonic() - begin)
 
 
-def at_rest() -> dict[str, float]:
+def measure_idle() -> dict[str, float]:
     """Return the agents' mean CPU share (percent of one core) and resident memory while nothing happens."""
     time.sleep(2)
     lab = state.load()
@@ -138,9 +138,9 @@ def at_rest() -> dict[str, float]:
     agents = [each for each in psutil.process_iter(["cmdline"]) if _runs_agent(each.info["cmdline"] or [], configs)]
     before = [sum(process.cpu_times()[:2]) for process in agents]
     time.sleep(REST_S)
-    burnt = [sum(process.cpu_times()[:2]) - begun for process, begun in zip(agents, before, strict=True)]
+    used_s = [sum(process.cpu_times()[:2]) - begun for process, begun in zip(agents, before, strict=True)]
     return {
-        "agent_cpu_percent": sum(burnt) / len(burnt) / REST_S * 100,
+        "agent_cpu_percent": sum(used_s) / len(used_s) / REST_S * 100,
         "agent_rss_mb": sum(process.memory_info().rss for process in agents) / len(agents) / 1e6,
     }
 

@@ -49,17 +49,17 @@ print(json.dumps([status, usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 102
 """
 
 
-def measured(name: str, count: int, *words: object) -> Row:
+def measure(name: str, count: int, *words: object) -> Row:
     """Run `fofoca sim run` as a process of its own and return what it took."""
     row, result = _process(name, count, [sys.executable, "-m", "node.cli", "sim", "run", *map(str, words), "--json"])
     main = result.get("avg_bounded_slowdown", result.get("allocated_fraction"))
     return {**row, "result": round(main, 4)}
 
 
-def _process(name: str, count: int, command: list[str], folder: Path = ROOT) -> tuple[Row, dict[str, Any]]:
+def _process(name: str, count: int, command: list[str], directory: Path = ROOT) -> tuple[Row, dict[str, Any]]:
     measure = [sys.executable, "-S", "-c", MEASURE, *command]
     began = time.perf_counter()
-    done = subprocess.run(measure, stdout=subprocess.PIPE, check=True, cwd=folder)
+    done = subprocess.run(measure, stdout=subprocess.PIPE, check=True, cwd=directory)
     status, cpu_s, memory_mb, result = json.loads(done.stdout)
     assert status == 0, command
     row = {
@@ -81,89 +81,89 @@ PYSS = {
 }
 
 
-class Rival:
+class Pyss:
     """pyss, where it is: plays what was filtered for it, and says how much faster we were."""
 
-    folder: Path | None = None
+    directory: Path | None = None
     python = "python2"
 
     @classmethod
-    def beside(cls, ours: Row, work: Workload, processors: int, policy: str, folder: Path) -> Iterator[Row]:
+    def compare(cls, ours: Row, work: Workload, processors: int, policy: str, directory: Path) -> Iterator[Row]:
         """Yield our row, and pyss's of the same jobs."""
-        if cls.folder is None:
+        if cls.directory is None:
             yield ours
             return
-        trace = folder / "pyss.swf"
+        trace = directory / "pyss.swf"
         with trace.open("w") as out:
             write_swf(out, work, processors, [None] * len(work))
         options = [f"--num-processors={processors}", f"--input-file={trace}", f"--scheduler={PYSS[policy]}"]
         command = [cls.python, "-O", "run_simulator.py", *options]
-        theirs, _ = _process(f"  pyss: {ours['name']}", len(work), command, cls.folder / "src")
+        theirs, _ = _process(f"  pyss: {ours['name']}", len(work), command, cls.directory / "src")
         yield {**ours, "faster_than_pyss": round(theirs["cpu_s"] / ours["cpu_s"], 1)}
         yield theirs
 
 
-def kth(folder: Path) -> Iterator[Row]:
+def kth(directory: Path) -> Iterator[Row]:
     """KTH-SP2 under every policy."""
     for policy in ("fcfs", "easy", "sjbf", "conservative") if KTH.exists() else ():
-        options = ("--processors", 100, "--filter", "strong", "--policy", policy, "--schedule", folder / "out.swf")
-        ours = measured(f"KTH-SP2 {policy}", 28_481, KTH, *options)
-        work = read_swf(KTH, 100, strong=True).workload if Rival.folder else Workload("")
-        yield from Rival.beside(ours, work, 100, policy, folder)
+        options = ("--processors", 100, "--filter", "strong", "--policy", policy, "--schedule", directory / "out.swf")
+        ours = measure(f"KTH-SP2 {policy}", 28_481, KTH, *options)
+        work = read_swf(KTH, 100, strong=True).workload if Pyss.directory else Workload("")
+        yield from Pyss.compare(ours, work, 100, policy, directory)
 
 
-def model(folder: Path) -> Iterator[Row]:
+def model(directory: Path) -> Iterator[Row]:
     """Two machines of the Lublin-Feitelson model."""
     for jobs, processors in ((230_000, 1152), (295_000, 80_640)):
-        path = folder / f"lublin-{jobs}.swf"
+        path = directory / f"lublin-{jobs}.swf"
         work = lublin(jobs, processors, 1, load=0.7)
         with path.open("w") as out:
             write_swf(out, work, processors, [None] * jobs)
         for policy in ("easy", "sjbf"):
-            options = ("--policy", policy, "--schedule", folder / "out.swf")
-            ours = measured(f"Lublin {jobs} on {processors} {policy}", jobs, path, *options)
+            options = ("--policy", policy, "--schedule", directory / "out.swf")
+            ours = measure(f"Lublin {jobs} on {processors} {policy}", jobs, path, *options)
             # On the largest machine pyss takes many minutes; one row of it is enough.
             if policy == "easy" and processors < 10_000:
-                yield from Rival.beside(ours, work, processors, policy, folder)
+                yield from Pyss.compare(ours, work, processors, policy, directory)
             else:
                 yield ours
 
 
-def own_queue(folder: Path) -> Iterator[Row]:
+def agents_queue(directory: Path) -> Iterator[Row]:
     """The agents' own queue: on machines of processors, and on nodes whose jobs mostly fit on one."""
     if KTH.exists():
-        yield measured("KTH-SP2 fofoca", 28_481, KTH, "--processors", 100, "--filter", "strong", "--policy", "fofoca")
-    cluster, trace = folder / "cluster.toml", folder / "own.swf"
+        yield measure("KTH-SP2 fofoca", 28_481, KTH, "--processors", 100, "--filter", "strong", "--policy", "fofoca")
+    cluster, trace = directory / "cluster.toml", directory / "own.swf"
     cluster.write_text('[[node]]\nname = "n"\ncount = 100\ncpu = 32\nmemory = "128G"\n')
     for name, largest, shape in (("3,200 processors", 3200, ()), ("100 nodes of 32", 128, ("--cluster", cluster))):
         work = lublin(OWN_JOBS, largest, 1, load=0.85)
         work.submit_s = [submit_s * largest / 3200 for submit_s in work.submit_s]  # as many jobs as keep them busy
         with trace.open("w") as out:
             write_swf(out, work, 3200, [None] * OWN_JOBS)
-        yield measured(f"fofoca on {name}", OWN_JOBS, trace, "--policy", "fofoca", *shape)
+        yield measure(f"fofoca on {name}", OWN_JOBS, trace, "--policy", "fofoca", *shape)
 
 
-def openb(folder: Path) -> Iterator[Row]:
+def openb(directory: Path) -> Iterator[Row]:
     """Pods on nodes with GPUs, arrivals to 130 %."""
     if OPENB.exists():
         nodes, pods = OPENB / "openb_node_list_all_node.csv", OPENB / "openb_pod_list_default.csv"
         for policy in ("best-fit", "fragmentation"):
-            yield measured(f"openb {policy}", 10_750, "--nodes", nodes, "--pods", pods, "--policy", policy)
+            yield measure(f"openb {policy}", 10_750, "--nodes", nodes, "--pods", pods, "--policy", policy)
 
 
-def containers(folder: Path) -> Iterator[Row]:
+def containers(directory: Path) -> Iterator[Row]:
     """A million containers come to ten thousand nodes and go."""
-    nodes, pods, count = folder / "nodes.csv", folder / "pods.csv", 1_000_000
+    nodes, pods, count = directory / "nodes.csv", directory / "pods.csv", 1_000_000
     with nodes.open("w") as out:
         out.write("sn,cpu_milli,memory_mib\n")
-        out.writelines(f"n{place},{64_000 if place % 3 else 96_000},262144\n" for place in range(10_000))
+        out.writelines(f"n{index},{64_000 if index % 3 else 96_000},262144\n" for index in range(10_000))
     with pods.open("w") as out:
         out.write("cpu_milli,memory_mib,creation_time,deletion_time\n")
         for each in services(count, per_second=100, mean_stay_s=2500, seed=1):
             gone_s = each.arrive_s + each.stay_s
             out.write(f"{each.cpu_milli},{each.memory_mib},{each.arrive_s:.3f},{gone_s:.3f}\n")
     options = ("--nodes", nodes, "--pods", pods, "--arrivals", "trace", "--policy", "best-fit")
-    yield measured("containers on 10,000 nodes", count, *options)
+    yield measure("containers on 10,000 nodes", count, *options)
 
 
 def steady(running: int, load: float, seed: int = 1) -> tuple[Workload, int]:
@@ -193,27 +193,29 @@ def cost_us(work: Workload, processors: int) -> tuple[float, int]:
     return min(spent_s) / events * 1e6, events
 
 
-def curve(folder: Path) -> Iterator[Row]:
+def curve(directory: Path) -> Iterator[Row]:
     """The cost of an event by running jobs and by waiting jobs, relative to the smallest, beside log2's growth."""
     first = 0.0
     for running in (100, 1000, 10_000, 100_000):
         micros, events = cost_us(*steady(running, 0.98))
         first = first or micros
         yield _point(f"event, {running} running", events, micros / first, micros, log2(running) / log2(100))
-    first, least = 0.0, 1
+    first, base_waiting = 0.0, 1
     for load in (1.02, 1.2, 2.0, 5.0):
         work, processors = steady(1000, load)
         micros, events = cost_us(work, processors)
         waiting = summarise(replay_jobs(work, processors, "easy")).mean_queue
-        first, least = first or micros, max(least, 1) if first else max(1, waiting)
-        yield _point(f"event, {waiting:.0f} waiting", events, micros / first, micros, log2(waiting) / log2(least))
+        first, base_waiting = first or micros, max(base_waiting, 1) if first else max(1, waiting)
+        yield _point(
+            f"event, {waiting:.0f} waiting", events, micros / first, micros, log2(waiting) / log2(base_waiting)
+        )
 
 
-def nodes(folder: Path) -> Iterator[Row]:
+def nodes(directory: Path) -> Iterator[Row]:
     """The cost of a container's arrival and departure by nodes, at the same load."""
     first = 0.0
     for count in (100, 1000, 10_000):
-        specs = [NodeSpec(f"n{place}", 64_000, 262_144) for place in range(count)]
+        specs = [NodeSpec(f"n{index}", 64_000, 262_144) for index in range(count)]
         per_second = count / 100
         visits = [
             Visit(each.arrive_s, each.arrive_s + each.stay_s, Demand(each.cpu_milli, each.memory_mib))
@@ -237,7 +239,7 @@ def _point(name: str, events: int, growth: float, micros: float, log_growth: flo
 
 
 PARTS: dict[str, Callable[[Path], Iterator[Row]]] = {
-    "kth": kth, "model": model, "own": own_queue, "openb": openb, "containers": containers, "curve": curve,
+    "kth": kth, "model": model, "own": agents_queue, "openb": openb, "containers": containers, "curve": curve,
     "nodes": nodes,
 }  # fmt: skip
 
@@ -250,13 +252,13 @@ def main() -> None:
     parser.add_argument("--pyss", type=Path, help="Checkout of pyss to compare with.")
     parser.add_argument("--pyss-python", default="python2", help="Python 2 interpreter for pyss.")
     options = parser.parse_args()
-    Rival.folder, Rival.python = options.pyss.absolute() if options.pyss else None, options.pyss_python
-    if Rival.folder is not None and not (Rival.folder / "src" / "run_simulator.py").exists():
+    Pyss.directory, Pyss.python = options.pyss.absolute() if options.pyss else None, options.pyss_python
+    if Pyss.directory is not None and not (Pyss.directory / "src" / "run_simulator.py").exists():
         parser.error(f"--pyss: {options.pyss} has no src/run_simulator.py")
     rows = []
-    with tempfile.TemporaryDirectory(prefix="fofoca-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="fofoca-bench-") as directory:
         for name in options.only.split(","):
-            for row in PARTS[name](Path(folder)):
+            for row in PARTS[name](Path(directory)):
                 rows.append(row)
                 if not options.json:
                     print("  ".join(f"{key} {value}" if key != "name" else f"{value:34}" for key, value in row.items()))

@@ -51,7 +51,9 @@ def workloads(models: int) -> Iterator[tuple[Workload, int]]:
         yield lublin(3000, processors, seed, load=(0.7, 0.95, 1.1)[seed % 3]), processors
 
 
-def theirs(folder: Path, python: str, policy: str, work: Workload, processors: int, clairvoyant: bool) -> list[float]:
+def pyss_starts(
+    directory: Path, python: str, policy: str, work: Workload, processors: int, clairvoyant: bool
+) -> list[float]:
     """Return pyss's starts, in the workload's order."""
     played = Workload(work.name)
     for number, job in enumerate(work, 1):
@@ -61,7 +63,7 @@ def theirs(folder: Path, python: str, policy: str, work: Workload, processors: i
         write_swf(trace, played, processors, [None] * len(work))
         trace.flush()
         command = [python, "-O", "-c", DRIVER, *SCHEDULERS[policy], str(processors), trace.name]
-        done = subprocess.run(command, cwd=folder / "src", stdout=subprocess.PIPE, text=True, check=True)
+        done = subprocess.run(command, cwd=directory / "src", stdout=subprocess.PIPE, text=True, check=True)
     starts = {int(line.split()[0]): float(line.split()[1]) for line in done.stdout.splitlines()}
     return [starts[number] for number in range(1, len(work) + 1)]
 
@@ -78,11 +80,11 @@ def main() -> int:
         for policy in SCHEDULERS:
             for clairvoyant in (False, True):
                 ours = replay_jobs(work, processors, policy, clairvoyant).starts_s
-                other = theirs(options.pyss, options.pyss_python, policy, work, processors, clairvoyant)
+                other = pyss_starts(options.pyss, options.pyss_python, policy, work, processors, clairvoyant)
                 wrong = sum(mine != start for mine, start in zip(ours, other, strict=True))
                 differing += wrong
-                told = f"{work.name:34} {processors:5} {policy:13}{'clairvoyant' if clairvoyant else '':12}"
-                print(f"{told}{len(work):7} jobs, {wrong} start times differ", flush=True)
+                label = f"{work.name:34} {processors:5} {policy:13}{'clairvoyant' if clairvoyant else '':12}"
+                print(f"{label}{len(work):7} jobs, {wrong} start times differ", flush=True)
     return int(differing > 0)
 
 

@@ -51,7 +51,7 @@ JOBS = {"batch": 50, "short": 28, "long": 4, "bigmem": 5, "gpu": 13}
 LONGEST_S = {"batch": 3 * DAY_S, "short": 4 * 3600, "long": 7 * DAY_S, "bigmem": 3 * DAY_S, "gpu": 3 * DAY_S}
 
 
-class Drawn(NamedTuple):
+class SyntheticJob(NamedTuple):
     submit_s: int
     user: int
     partition: str
@@ -76,7 +76,7 @@ def _size(rng: Random, partition: str) -> tuple[int, int, int, int]:
     return cpus, 1, cpus * rng.choice((500, 1000, 2000, 3000, 4000)), 0
 
 
-def _drawn(rng: Random) -> Iterator[Drawn]:
+def _generate_jobs(rng: Random) -> Iterator[SyntheticJob]:
     while True:
         submit_s = rng.randrange(WEEK_S)
         if rng.random() > 0.6 - 0.4 * math.cos(2 * math.pi * (submit_s / DAY_S - 0.1)):
@@ -86,13 +86,13 @@ def _drawn(rng: Random) -> Iterator[Drawn]:
         size, typical_s = _size(rng, partition), rng.lognormvariate(7.5, 1.6)
         elements = rng.choice((5, 10, 20, 100)) if size[1] == 1 and rng.random() < 0.05 else 1
         for _ in range(elements):
-            yield Drawn(submit_s, user, partition, typical_s * rng.uniform(0.7, 1.3), *size)
+            yield SyntheticJob(submit_s, user, partition, typical_s * rng.uniform(0.7, 1.3), *size)
 
 
-def write_site(folder: Path, count: int, load: float) -> None:
+def write_site(directory: Path, count: int, load: float) -> None:
     """Write slurm.conf, assoc and dump. In the dump every job began at once."""
     rng = Random(1)
-    jobs = sorted(job for job, _ in zip(_drawn(rng), range(count), strict=False))
+    jobs = sorted(job for job, _ in zip(_generate_jobs(rng), range(count), strict=False))
     stretch = {
         name: load * processors * WEEK_S / sum(job.run_s * job.cpus for job in jobs if job.partition == name)
         for name, processors in PROCESSORS.items()
@@ -102,23 +102,23 @@ def write_site(folder: Path, count: int, load: float) -> None:
         longest_s = LONGEST_S[job.partition]
         run_s = min(longest_s, math.ceil(job.run_s * stretch[job.partition]))
         limit_s = min(longest_s, next((each for each in ROUND_ESTIMATES_S if each > 2 * run_s), longest_s))
-        had = f"cpu={job.cpus},{f'gres/gpu={job.gpus},' * bool(job.gpus)}mem={job.memory_mib}M,node={job.nodes}"
+        tres = f"cpu={job.cpus},{f'gres/gpu={job.gpus},' * bool(job.gpus)}mem={job.memory_mib}M,node={job.nodes}"
         owner, unix_s = f"u{job.user}|a{job.user % ACCOUNTS}", MONDAY_UNIX_S + job.submit_s
-        lines.append(f"{number}|{owner}|{job.partition}|{unix_s}|{unix_s}|{run_s}|{limit_s // 60}|{job.cpus}|{had}")
+        lines.append(f"{number}|{owner}|{job.partition}|{unix_s}|{unix_s}|{run_s}|{limit_s // 60}|{job.cpus}|{tres}")
     associations = ["Cluster|Account|User|Share|GrpTRES|MaxJobs"]
     associations += [f"week|a{each}||{1 + each % 3}|cpu=6000|" for each in range(ACCOUNTS)]
     associations += [f"week|a{each % ACCOUNTS}|u{each}|1||200" for each in range(USERS)]
-    (folder / "slurm.conf").write_text(CONF)
-    (folder / "assoc").write_text("\n".join(associations) + "\n")
-    (folder / "dump").write_text("\n".join(lines) + "\n")
+    (directory / "slurm.conf").write_text(CONF)
+    (directory / "assoc").write_text("\n".join(associations) + "\n")
+    (directory / "dump").write_text("\n".join(lines) + "\n")
 
 
-def measure(folder: Path) -> str:
+def measure(directory: Path) -> str:
     """Run the command as a process of its own, and say what it took."""
     words = ["slurm.conf", "--assoc", "assoc", "--sacct", "dump", "--report", "week.html", "--json"]
     began = time.perf_counter()
     done = subprocess.run(
-        [sys.executable, "-m", "node.cli", "sim", "site", *words], cwd=folder, stdout=subprocess.PIPE, check=True
+        [sys.executable, "-m", "node.cli", "sim", "site", *words], cwd=directory, stdout=subprocess.PIPE, check=True
     )
     wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
     waits = json.loads(done.stdout)["waits"]
@@ -138,10 +138,10 @@ def main() -> None:
     )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fofoca-bench-") as scratch:
-        folder = options.keep or Path(scratch)
-        folder.mkdir(parents=True, exist_ok=True)
-        write_site(folder, options.jobs, options.load)
-        print(measure(folder))
+        directory = options.keep or Path(scratch)
+        directory.mkdir(parents=True, exist_ok=True)
+        write_site(directory, options.jobs, options.load)
+        print(measure(directory))
 
 
 if __name__ == "__main__":

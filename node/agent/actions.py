@@ -27,6 +27,7 @@ from scheduler.model.actions import (
     RenewLease,
     Send,
     ServiceChanged,
+    SetCpuWeight,
     ShortenRange,
     StartContainer,
     StartRange,
@@ -35,13 +36,12 @@ from scheduler.model.actions import (
     ThawContainer,
     TimelinesChanged,
     UpdateContainer,
-    WeighContainer,
 )
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import Notice
 from scheduler.model.timeline import Timeline
 
-ORPHANS_NAMED_MAX = 20
+ORPHANS_LISTED_MAX = 20
 
 log = logs.get("allocations")
 
@@ -61,53 +61,53 @@ class ActionHandlers:
     events: EventLog
     notifier: Notifier
 
-    def tell(self, notices: Sequence[Notice]) -> None:
-        self.events.tell(notices)
-        self.notifier.tell(notices)
+    def publish_events(self, notices: Sequence[Notice]) -> None:
+        self.events.emit(notices)
+        self.notifier.handle_notices(notices)
 
     def perform(self, action: Action) -> None:
         """Carry out one action; everything slow goes on in the background. What has no row is about a site."""
-        self._table.get(type(action), self.sites.perform)(action)
+        self._handlers_by_type.get(type(action), self.sites.perform)(action)
 
     @cached_property
-    def _table(self) -> dict[type[Action], Callable[[Any], object]]:
+    def _handlers_by_type(self) -> dict[type[Action], Callable[[Any], object]]:
         runner = self.runner
-        squeeze = self.memory.perform if self.memory is not None else lambda _: None
+        adjust_memory = self.memory.perform if self.memory is not None else lambda _: None
         return {
-            Send: lambda order: self.outbox.send(order.to, order.message),
-            Publish: lambda order: self.publish(order.key, order.value, order.load),
+            Send: lambda action: self.outbox.send(action.to, action.message),
+            Publish: lambda action: self.publish(action.key, action.value, action.load),
             JobChanged: lambda change: self.home.changed(change.job_id),
             ServiceChanged: lambda change: self.service_changed(change.key),
             TimelinesChanged: lambda change: self.set_timelines(change.timelines),
             OrphansChanged: _log_orphans,
-            StartContainer: lambda order: runner.start(order.allocation, order.lease_until_s),
-            RenewLease: lambda order: runner.renew(order.id, order.until_s),
-            UpdateContainer: lambda order: runner.change(order.allocation, order.revision),
+            StartContainer: lambda action: runner.start(action.allocation, action.lease_until_s),
+            RenewLease: lambda action: runner.renew(action.id, action.until_s),
+            UpdateContainer: lambda action: runner.change(action.allocation, action.revision),
             FreezeContainer: runner.freezer.perform,
             ThawContainer: runner.freezer.perform,
-            StopContainer: lambda order: runner.stop(order.id, order.grace_s, order.why),
-            RemoveContainer: lambda order: runner.remove(order.id),
-            CapMemory: squeeze,
-            SwapOut: squeeze,
-            WeighContainer: squeeze,
-            StartRange: lambda order: runner.ranges.start(order.range),
-            ShortenRange: lambda order: runner.ranges.shorten(order.id, order.keep),
-            RemoveRange: lambda order: runner.ranges.remove(order.id),
+            StopContainer: lambda action: runner.stop(action.id, action.grace_s, action.why),
+            RemoveContainer: lambda action: runner.remove(action.id),
+            CapMemory: adjust_memory,
+            SwapOut: adjust_memory,
+            SetCpuWeight: adjust_memory,
+            StartRange: lambda action: runner.ranges.start(action.range),
+            ShortenRange: lambda action: runner.ranges.shorten(action.id, action.keep),
+            RemoveRange: lambda action: runner.ranges.remove(action.id),
         }
 
 
 def _log_orphans(change: OrphansChanged) -> None:
-    named = first_of([str(each) for each in change.ids], ORPHANS_NAMED_MAX)
+    task_list = abbreviate_list([str(each) for each in change.ids], ORPHANS_LISTED_MAX)
     if change.grace_s is None:
         log.info(
             "orphaned tasks were recognized by their home node again",
             home=change.home,
             count=len(change.ids),
-            tasks=named,
+            tasks=task_list,
         )
     else:
         log.warning(
             "these tasks are orphaned because their home node restarted without a record of them; they will be stopped "
             "unless its previous ledger is restored in time",
-            home=change.home, count=len(change.ids), tasks=named, end_in_s=change.grace_s,
+            home=change.home, count=len(change.ids), tasks=task_list, end_in_s=change.grace_s,
         )  # fmt: skip

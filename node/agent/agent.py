@@ -23,9 +23,9 @@ import trio
 from node.agent import api_setup
 from node.agent.assembly import Assembly, BaseParts, SchedulerParts
 from node.agent.data_directory import DataDirectory
-from node.agent.failover import StandIns
-from node.agent.garbage_collection import look_for_garbage, settle_memory, share_memory
-from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, known_as
+from node.agent.failover import FailoverManager
+from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
+from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.network import join_cluster
 from node.agent.systemd import ServiceManager
 from node.api.framework.rpc import serve_calls
@@ -36,22 +36,22 @@ from node.base.config.node_address import with_node_address
 from node.base.config.sections import join_address
 from node.base.errors import IdentityTaken, NodeError
 from node.base.host.boot import BootRecord
-from node.base.host.process_tree import own_children, reap
+from node.base.host.process_tree import child_pids, reap
 from node.containers.network.bridges import NetworkError
 from node.containers.runtime.errors import ContainerError
 from node.driver.driver import SchedulerDriver
 from node.driver.members import Members
-from node.ledger.factory import ConfiguredPlace, RecordOwner, open_ledger
-from node.ledger.home_record import HomeRecord, Place
+from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
+from node.ledger.home_record import HomeRecord, RecordLocator
 from node.ledger.managed_etcd.ha_status import KEY as PROTECTION
-from node.ledger.managed_etcd.ha_status import Cards, card_of_lost_home, read_card
-from node.ledger.managed_etcd.ledger_location import RecordPlace
-from node.ledger.managed_etcd.local_member import OwnPart
+from node.ledger.managed_etcd.ha_status import HaStatusTable, decode_status, failover_status
+from node.ledger.managed_etcd.ledger_location import ManagedLocator
+from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import Content, Ledger, LedgerTaken
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
-from node.peers.events.log import Tell
+from node.peers.events.log import EventSink
 from node.peers.gossip import GossipService
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
@@ -63,7 +63,7 @@ from scheduler.model.task import Allocation
 from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
 
 STOP_TIMEOUT_S = 2.0
-LAST_ANSWER_S = 1.0
+FINAL_RESPONSE_GRACE_S = 1.0
 """For a stand-in to answer the order that ends it."""
 REAP_S = 1.0
 HELD_UNTIL_CHECK_S = 0.5
@@ -81,15 +81,15 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
     `first_start`: a file that is there while this node has never started; it is removed.
     """
     os.umask(0o077)
-    share_memory()
+    use_single_malloc_arena()
     logs.configure(config.log.level, config.log.format, config.node_name)
     try:
         config = with_node_address(config)
         number_lost = 0
         while True:
-            agent = Agent(config, first_start=first_start, but=number_lost)
+            agent = Agent(config, first_start=first_start, excluded_number=number_lost)
             try:
-                trio.run(_live, agent)
+                trio.run(_run_agent, agent)
             except BaseExceptionGroup as errors:
                 if errors.subgroup(LedgerTaken) is None:
                     raise
@@ -97,29 +97,29 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
                     "another node took over this node's ledger in etcd; restarting the agent to reclaim its jobs"
                 )
                 continue
-            if agent.name_kept:
-                config = config.named(agent.name_kept)
+            if agent.retained_name:
+                config = config.with_node_name(agent.retained_name)
                 logs.configure(config.log.level, config.log.format, config.node_name)
             elif agent.number_lost:
                 number_lost = agent.number_lost
-            elif not agent.starts_anew:
+            elif not agent.must_restart:
                 return
     except BaseException as error:
-        raise _explained(_first_leaf(error)) from error
+        raise _to_operator_error(_first_leaf(error)) from error
 
 
-async def _live(agent: Agent) -> None:
-    trio.lowlevel.spawn_system_task(_reap_when_ended, own_children())
+async def _run_agent(agent: Agent) -> None:
+    trio.lowlevel.spawn_system_task(_reap_children, child_pids())
     await agent.run()
 
 
-async def _reap_when_ended(children: set[int]) -> None:
+async def _reap_children(children: set[int]) -> None:
     """An agent that starts anew in the same process finds its supervisors as strangers, and is their parent still."""
     while children := {pid for pid in children if not reap(pid)}:  # noqa: ASYNC110
         await trio.sleep(REAP_S)
 
 
-def _explained(error: BaseException) -> BaseException:
+def _to_operator_error(error: BaseException) -> BaseException:
     """Return the agent's failure in words for its operator. Bugs of ours go to the log with their traceback."""
     if isinstance(error, OSError):
         where = f"{error.filename}: " if error.filename else ""
@@ -138,35 +138,35 @@ def _first_leaf(error: BaseException) -> BaseException:
     return error
 
 
-async def reconciled(rows: Content, containers: Iterable[Allocation], ledger: Ledger, *, replaced: bool) -> Content:
+async def reconcile_allocations(
+    rows: Content, containers: Iterable[Allocation], ledger: Ledger, *, replaced: bool
+) -> Content:
     """Return the ledger with the containers that it has lost: their homes, on other nodes too, count on them.
 
     `replaced`: it is a copy. Then it lists containers that ran at another time, or run on another host. Those that are
     not here are dropped: they are neither reported as ended nor started.
     """
     known = read_table(rows, ALLOCATIONS, AllocationRecord)
-    here = {str(each.id): encode_allocation(AllocationRecord(each)) for each in containers}
-    lost = {key: value for key, value in here.items() if key not in known}
-    elsewhere = [key for key, each in known.items() if replaced and each.result is None and key not in here]
-    if not lost and not elsewhere:
+    on_host = {str(each.id): encode_allocation(AllocationRecord(each)) for each in containers}
+    unrecorded = {key: value for key, value in on_host.items() if key not in known}
+    absent = [key for key, each in known.items() if replaced and each.result is None and key not in on_host]
+    if not unrecorded and not absent:
         return rows
-    if lost:
-        log.warning("found running containers that are not in the ledger", containers=" ".join(lost))
-    if elsewhere:
-        log.warning(
-            "the ledger is a copy and lists containers that are not on this host", containers=" ".join(elsewhere)
-        )
-    changes = [Put(ALLOCATIONS, key, value) for key, value in lost.items()]
-    await ledger.commit([*changes, *(Delete(ALLOCATIONS, key) for key in elsewhere)])
-    left = {key: value for key, value in rows.get(ALLOCATIONS, {}).items() if key not in elsewhere}
-    return {**rows, ALLOCATIONS: {**left, **lost}}
+    if unrecorded:
+        log.warning("found running containers that are not in the ledger", containers=" ".join(unrecorded))
+    if absent:
+        log.warning("the ledger is a copy and lists containers that are not on this host", containers=" ".join(absent))
+    changes = [Put(ALLOCATIONS, key, value) for key, value in unrecorded.items()]
+    await ledger.commit([*changes, *(Delete(ALLOCATIONS, key) for key in absent)])
+    remaining = {key: value for key, value in rows.get(ALLOCATIONS, {}).items() if key not in absent}
+    return {**rows, ALLOCATIONS: {**remaining, **unrecorded}}
 
 
-async def _settle_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
+async def _record_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
     """The ends caused by the host's restart are in the ledger now, so it belongs to this boot."""
     await driver.flush()
     try:
-        await trio.to_thread.run_sync(boot.settle)
+        await trio.to_thread.run_sync(boot.save)
     except OSError as error:
         log.warning("cannot record the host's boot id; the agent will retry at its next start", why=str(error))
 
@@ -186,31 +186,31 @@ class Agent:
     def __init__(
         self,
         config: AgentConfig,
-        stands_at: str = "",
-        events_kept_by: Tell | None = None,
+        failover_host: str = "",
+        event_sink: EventSink | None = None,
         first_start: Path | None = None,
-        but: int = 0,
-        place: Place | None = None,
+        excluded_number: int = 0,
+        location: RecordLocator | None = None,
     ) -> None:
         """`stands_at`: the node that this agent carries on a lost home on, empty on the home's own; that node keeps its
         events, for the home won't find them when it is back. `but`: a number that it has to give up, as `number_lost`
         of the agent before it says."""
         self._config = config
-        self._stands_at = stands_at
+        self._failover_host = failover_host
         self._name = config.node_name
         self._directory = DataDirectory(config.data_dir)
         self._boot = BootRecord(self._directory.boot)
-        self._protected = None if stands_at else OwnPart(config, self._directory.root)
-        self._assembly = Assembly(config, self._directory, stands_at, events_kept_by)
+        self._managed_etcd = None if failover_host else LocalMember(config, self._directory.root)
+        self._assembly = Assembly(config, self._directory, failover_host, event_sink)
         self._manager = ServiceManager(os.environ)
         self._first_start = first_start
-        self._but = but
-        self._place = place or ConfiguredPlace(config.ledger)
-        if self._protected is not None and not self._protected.has_own_etcd:
-            self._place = self._protected.place
+        self._excluded_number = excluded_number
+        self._location = location or ConfiguredLocator(config.ledger)
+        if self._managed_etcd is not None and not self._managed_etcd.has_external_etcd:
+            self._location = self._managed_etcd.place
         self.number_lost = 0
-        self.starts_anew = False
-        self.name_kept = ""
+        self.must_restart = False
+        self.retained_name = ""
         self._removed = trio.Event()
         self._ready = False
         self._is_new = False
@@ -219,106 +219,106 @@ class Agent:
     async def run(self) -> None:
         """Start, serve until a signal, stop in order."""
         self._directory.prepare()
-        if self._protected is not None:
-            await trio.to_thread.run_sync(self._protected.start)
+        if self._managed_etcd is not None:
+            await trio.to_thread.run_sync(self._managed_etcd.start)
         reserve = SpaceReserve(self._directory.ledger_spare)
         owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._name)
         used = self._directory.was_used
         self._is_new = not used
         async with open_ledger(
-            self._config.ledger, self._directory.ledger, owner, reserve, place=self._place, used=used
+            self._config.ledger, self._directory.ledger, owner, reserve, locator=self._location, used=used
         ) as record:
             with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._obey, signals, nursery.cancel_scope)
+                    nursery.start_soon(self._handle_signals, signals, nursery.cancel_scope)
                     nursery.start_soon(self._manager.keep_alive)
                     nursery.start_soon(record.run)
                     await self._run(record, reserve)
                     nursery.cancel_scope.cancel()
-        if not self.name_kept:
+        if not self.retained_name:
             log.info("agent stopped; containers keep running")
 
-    async def run_stand_in(self) -> None:
+    async def run_failover(self) -> None:
         """Carry on a lost home's jobs on another node until the home is back; LedgerLocked if another agent does."""
         self._directory.prepare()
         reserve = SpaceReserve(self._directory.ledger_spare)
-        owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._stands_at)
+        owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._failover_host)
         async with (
-            open_ledger(self._config.ledger, self._directory.ledger, owner, reserve, place=self._place) as record,
+            open_ledger(self._config.ledger, self._directory.ledger, owner, reserve, locator=self._location) as record,
             trio.open_nursery() as nursery,
         ):
-            nursery.start_soon(self._stop_when_wanted, record)
+            nursery.start_soon(self._stop_when_home_returns, record)
             nursery.start_soon(self._stop_when_removed)
             await self._run(record, reserve)
             nursery.cancel_scope.cancel()
 
-    async def _stop_when_wanted(self, record: HomeRecord) -> None:
+    async def _stop_when_home_returns(self, record: HomeRecord) -> None:
         await record.run()
         self._stop.set()
 
     async def _stop_when_removed(self) -> None:
         await self._removed.wait()
-        await trio.sleep(LAST_ANSWER_S)
+        await trio.sleep(FINAL_RESPONSE_GRACE_S)
         self._stop.set()
 
-    async def _obey(self, signals: AsyncIterator[int], everything: trio.CancelScope) -> None:
+    async def _handle_signals(self, signals: AsyncIterator[int], root_scope: trio.CancelScope) -> None:
         async for number in signals:
             log.info("stopping", signal=signal.Signals(number).name)
-            self._manager.tell("STOPPING=1")
+            self._manager.notify("STOPPING=1")
             if self._ready and not self._stop.is_set():
                 self._stop.set()
             else:
-                everything.cancel()
+                root_scope.cancel()
 
     async def _run(self, record: HomeRecord, reserve: SpaceReserve) -> None:
         """Start in three steps, each of which uses the one before, then serve, then say goodbye."""
         rows = await record.load()
-        check_rows(rows, f"this node's ledger in {record.where}")
-        other_name = "" if self._stands_at else known_as(self._config, rows)
+        check_rows(rows, f"this node's ledger in {record.location_text}")
+        other_name = "" if self._failover_host else previous_name_in_use(self._config, rows)
         if other_name and not self._config.node.name:
             log.warning(
                 "the host was renamed; the node keeps its previous name until its jobs and tasks have finished",
                 it=other_name,
             )
-            self.name_kept = other_name
+            self.retained_name = other_name
             return
-        base = await self._assembly.base(record, reserve, self._protected)
-        if (self._is_new or record.in_etcd) and await self._is_elsewhere(base.gossip):
-            base.events.own.close()
-            self.starts_anew = True
+        base = await self._assembly.build_base(record, reserve, self._managed_etcd)
+        if (self._is_new or record.in_etcd) and await self._discover_moved_ledger(base.gossip):
+            base.events.local.close()
+            self.must_restart = True
             return
-        earlier = await check_name(self._config, base.gossip, other_name, last_sequence(rows), record.in_etcd)
+        peer_evidence = await check_name(self._config, base.gossip, other_name, last_sequence(rows), record.in_etcd)
         identity = HomeIdentity(
             self._config,
             self._directory,
             rows,
-            earlier,
+            peer_evidence,
             self._first_start,
             has_seeds=self._assembly.has_seeds,
             in_etcd=record.in_etcd,
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(base.events.own.run)
-            nursery.start_soon(self._give_up_name, base.gossip, record)
+            nursery.start_soon(base.events.local.run)
+            nursery.start_soon(self._stop_on_name_conflict, base.gossip, record)
             if not record.in_etcd and (identity.may_be_a_copy or base.gossip.moved):
-                base.gossip.ask_first()
+                base.gossip.require_name_check()
             await nursery.start(base.gossip.run)
-            if self._stands_at and isinstance(self._place, RecordPlace):
-                Cards(base.gossip).tell(card_of_lost_home(self._place.now, self._stands_at))
-            number = await identity.number(base.members, base.gossip.boot_epoch, self._but)
+            if self._failover_host and isinstance(self._location, ManagedLocator):
+                HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
+            number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
             self._connect(base, parts, identity, nursery)
             await self._serve(base, parts)
-            await self._say_goodbye(parts.driver, base.gossip)
+            await self._leave_cluster(parts.driver, base.gossip)
             nursery.cancel_scope.cancel()
 
-    async def _is_elsewhere(self, gossip: GossipService) -> bool:
+    async def _discover_moved_ledger(self, gossip: GossipService) -> bool:
         """Whether others know where this home's record is, and this node did not: it was away, or has lost its disk."""
-        if self._protected is None or self._protected.has_own_etcd:
+        if self._managed_etcd is None or self._managed_etcd.has_external_etcd:
             return False
-        place = self._protected.place
-        card = read_card((await gossip.ask_about(self._name)).state.get(PROTECTION))
-        return card is not None and await place.learn(card.place) and place.etcd is not None
+        location = self._managed_etcd.place
+        status = decode_status((await gossip.query_name(self._name)).state.get(PROTECTION))
+        return status is not None and await location.adopt(status.place) and location.etcd is not None
 
     async def _start_scheduler(
         self,
@@ -332,64 +332,66 @@ class Agent:
         """Restore the machine from the ledger, find the containers that run, and let the machine go on."""
         timeline = identity.next_timeline(number, base.members)
         ledger = WitnessedLedger(record, identity.witness)
-        parts = await self._assembly.scheduler(number.now, ledger, record.trouble, base, nursery)
-        driver, machine, runner = parts.driver, parts.driver.machine, parts.runner
-        ranges = await runner.ranges.recover(restarted=self._boot.is_former() or identity.directory_replaced)
-        rows = await reconciled(rows, await runner.find(), ledger, replaced=identity.directory_replaced)
-        driver.enqueue(machine.restore(trio.current_time(), time.time(), rows))
+        parts = await self._assembly.build_scheduler(number.now, ledger, record.write_error, base, nursery)
+        driver, scheduler, runner = parts.driver, parts.driver.machine, parts.runner
+        ranges = await runner.ranges.recover(restarted=self._boot.has_rebooted() or identity.directory_replaced)
+        rows = await reconcile_allocations(
+            rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced
+        )
+        driver.enqueue(scheduler.restore(trio.current_time(), time.time(), rows))
         for event in ranges:  # before their homes can ask, and hear that this node knows nothing of them
             driver.post(event)
         base.suspensions.follow(driver.post)
-        base.volumes.follow(machine, driver.post)
+        base.volumes.follow(scheduler, driver.post)
         if timeline is not None:
-            driver.enqueue(machine.handle(trio.current_time(), timeline))
+            driver.enqueue(scheduler.handle(trio.current_time(), timeline))
         driver.enqueue(number.outcome())
-        base.members.set_timelines(machine.timelines)
-        driver.enqueue(machine.handle(trio.current_time(), parts.meter.sample()))
+        base.members.set_timelines(scheduler.timelines)
+        driver.enqueue(scheduler.handle(trio.current_time(), parts.meter.sample()))
         if base.network is not None:
-            services = machine.services_named, machine.service_asked_by
+            services = scheduler.services_named, scheduler.resolve_service_name
             await join_cluster(base.network, self._config, base.peers, base.gossip, *services, nursery)
-        await parts.sites.listen_inside(base.network, nursery)
-        runner.freezer.recover(machine.frozen())
-        await runner.recover(machine.allocations(), restarted=self._boot.is_former())
-        nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.tell, runner.expect)
+        await parts.sites.listen_for_containers(base.network, nursery)
+        runner.freezer.recover(scheduler.frozen())
+        await runner.recover(scheduler.allocations(), restarted=self._boot.has_rebooted())
+        nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.publish_events, runner.prepare_early)
         if parts.memory is not None:
-            nursery.start_soon(parts.memory.run, machine.guarded, driver.post)
+            nursery.start_soon(parts.memory.run, scheduler.guarded, driver.post)
         if parts.disk is not None:
             nursery.start_soon(parts.disk.run, driver.post)
         if timeline is not None:
             await driver.flush()
-        await identity.settle(number)
+        await identity.mark_trusted(number)
         record.allow_moves()
         nursery.start_soon(_post_held_until, record, driver)
-        nursery.start_soon(_settle_boot, self._boot, driver)
+        nursery.start_soon(_record_boot, self._boot, driver)
         nursery.start_soon(parts.meter.run, driver.post)
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:
         """Follow the other nodes, and start the tasks that run beside the scheduler."""
 
-        async def greet(name: str) -> None:
-            if (timeline := await identity.compare(name, base.members)) is not None:
+        async def on_peer_up(name: str) -> None:
+            if (timeline := await identity.compare_with_peer(name, base.members)) is not None:
                 parts.driver.post(timeline)
-            await self._greet(name, base, parts)
+            await self._sync_with_peer(name, base, parts)
 
         nursery.start_soon(base.events.run)
-        nursery.start_soon(base.tokens.keep)
-        nursery.start_soon(base.tokens.tell_again)
+        nursery.start_soon(base.tokens.persist_forever)
+        nursery.start_soon(base.tokens.retry_forever)
         nursery.start_soon(base.suspensions.retry)
-        base.members.connect(parts.sites.follow, lambda name: nursery.start_soon(greet, name))
-        nursery.start_soon(base.members.homes.keep)
+        base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
+        nursery.start_soon(base.members.homes.persist_forever)
         nursery.start_soon(base.volumes.run)
-        nursery.start_soon(self._give_up_number, base.members)
-        nursery.start_soon(identity.tell_newest, base.gossip)
+        nursery.start_soon(self._stop_on_number_conflict, base.members)
+        nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
-        base.images.upkeep.needed = parts.driver.machine.parts.schedules.needs_image
-        nursery.start_soon(base.images.upkeep.run)
+        base.images.garbage_collector.needed = parts.driver.machine.parts.schedules.needs_image
+        nursery.start_soon(base.images.garbage_collector.run)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
         if base.key_rotation is not None:
-            base.key_rotation.changed = lambda: self._renew_seals(base, nursery)
+            base.key_rotation.changed = lambda: self._apply_new_keys(base, nursery)
             nursery.start_soon(base.key_rotation.run)
         if base.protection is not None:
             nursery.start_soon(base.protection.run)
@@ -397,20 +399,20 @@ class Agent:
         nursery.start_soon(parts.notifier.run)
         nursery.start_soon(parts.load.run)
         nursery.start_soon(parts.services.run, base.network)
-        nursery.start_soon(self._assembly.containers.offer_programs)
-        nursery.start_soon(self._stand_ins(base).run)
+        nursery.start_soon(self._assembly.containers.install_user_programs)
+        nursery.start_soon(self._failover_manager(base).run)
 
     @staticmethod
-    def _renew_seals(base: BaseParts, nursery: trio.Nursery) -> None:
+    def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:
         """The cluster's keys have changed."""
-        nursery.start_soon(base.registries.seal_anew)
+        nursery.start_soon(base.registries.reencrypt)
         if base.protection is not None:
-            nursery.start_soon(base.protection.renew_trust)
+            nursery.start_soon(base.protection.rotate_certificates)
 
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
-        services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._place)
-        if self._stands_at:
-            services = replace(services, end_stand_in=self._removed.set)
+        services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
+        if self._failover_host:
+            services = replace(services, stop_failover=self._removed.set)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
             await serving.start(serve, api_setup.application(services), partial(serve_calls, services), listening)
@@ -420,18 +422,18 @@ class Agent:
             log.info("ready", number=parts.number, api=self._assembly.api_address, runtime=base.runtime.name)
             self._ready = True
             if self._is_new:
-                base.events.own.tell([Notice(NoticeKind.NODE_JOINED, "joined the cluster", node=self._name)])
-            if not self._stands_at:
-                self._manager.tell("READY=1")
-                settle_memory()
-                serving.start_soon(look_for_garbage)
+                base.events.local.emit([Notice(NoticeKind.NODE_JOINED, "joined the cluster", node=self._name)])
+            if not self._failover_host:
+                self._manager.notify("READY=1")
+                tune_garbage_collector()
+                serving.start_soon(collect_garbage_periodically)
             await self._stop.wait()
             base.events.finish()
             serving.cancel_scope.cancel()
 
-    async def _give_up_number(self, members: Members) -> None:
+    async def _stop_on_number_conflict(self, members: Members) -> None:
         """Start anew with another number, when an older node has this one's."""
-        await members.outnumbered.wait()
+        await members.number_conflict.wait()
         number = members.number
         if self._config.node.number:
             raise IdentityTaken(
@@ -440,31 +442,35 @@ class Agent:
         self.number_lost = number
         self._stop.set()
 
-    async def _give_up_name(self, gossip: GossipService, record: HomeRecord) -> None:
+    async def _stop_on_name_conflict(self, gossip: GossipService, record: HomeRecord) -> None:
         """End when another node has this one's name, which could not be asked when this one or the other started."""
         await gossip.name_taken.wait()
         if record.in_etcd:  # There the record's lock tells which agent has the name.
             return
         assert gossip.taken_at is not None
         where = join_address(*gossip.taken_at)
-        why = f"Another node with this name is running at {where}. Rename one of the two nodes."
+        conflict = f"Another node with this name is running at {where}. Rename one of the two nodes."
         raise IdentityTaken(
-            "node.name", self._name, f"{why} If its data directory is a copy, also give it an empty node.data_dir."
+            "node.name", self._name, f"{conflict} If its data directory is a copy, also give it an empty node.data_dir."
         )
 
-    async def _say_goodbye(self, driver: SchedulerDriver, gossip: GossipService) -> None:
+    async def _leave_cluster(self, driver: SchedulerDriver, gossip: GossipService) -> None:
         with trio.move_on_after(STOP_TIMEOUT_S):
             await driver.flush()
             # A stand-in's home stays lost until it is back or removed. A node that only takes another number stays.
-            if self._removed.is_set() or not (self._stands_at or self.number_lost):
+            if self._removed.is_set() or not (self._failover_host or self.number_lost):
                 await gossip.leave()
 
-    def _stand_ins(self, base: BaseParts) -> StandIns:
-        async def carry_on(config: AgentConfig) -> None:
-            keep = base.events.own.tell
-            await Agent(config, stands_at=self._name, events_kept_by=keep, place=self._place).run_stand_in()
+    def _failover_manager(self, base: BaseParts) -> FailoverManager:
+        async def run_failover_agent(config: AgentConfig) -> None:
+            store_events = base.events.local.emit
+            await Agent(
+                config, failover_host=self._name, event_sink=store_events, location=self._location
+            ).run_failover()
 
-        return StandIns(self._config, base.gossip.document, lambda: base.gossip.address, carry_on, self._place)
+        return FailoverManager(
+            self._config, base.gossip.document, lambda: base.gossip.address, run_failover_agent, self._location
+        )
 
     def _announce_images(self, base: BaseParts, driver: SchedulerDriver) -> None:
         """Start to publish which images are here, also to this node's own scheduler."""
@@ -473,17 +479,17 @@ class Agent:
             base.gossip.set_state(IMAGES, held)
             driver.post(GossipReceived(self._name, IMAGES, held))
 
-        base.images.store.removing = base.runtime.forget_rootfs
+        base.images.store.on_remove = base.runtime.forget_rootfs
         base.images.announce(publish)
 
     @staticmethod
-    async def _greet(name: str, base: BaseParts, parts: SchedulerParts) -> None:
+    async def _sync_with_peer(name: str, base: BaseParts, parts: SchedulerParts) -> None:
         """Send a node that appeared what it may have missed, keys first, because it can read nothing without them."""
         if base.key_rotation is not None:
-            await base.key_rotation.tell(name)
+            await base.key_rotation.sync_with(name)
         await base.suspensions.sync(name)
         await parts.sites.call_handlers.compare(name)
-        await base.images.tell(name)
-        await base.registries.tell(name)
-        await base.volumes.tell(name)
-        await base.tokens.tell(name)
+        await base.images.sync_with(name)
+        await base.registries.sync_with(name)
+        await base.volumes.sync_with(name)
+        await base.tokens.sync_with(name)

@@ -15,8 +15,8 @@ from node.agent.assembly import BaseParts, SchedulerParts
 from node.agent.containers import NodeContainers
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
-from node.api.framework.server import Listening
-from node.api.framework.services import Bounds, Services
+from node.api.framework.server import ListenConfig
+from node.api.framework.services import RequestLimits, Services
 from node.base.config.agent import AgentConfig
 from node.base.host.mounts.volumes import HOMES, read_roots
 from node.base.security.tokens import Claims
@@ -26,8 +26,8 @@ from node.containers.network.peer_networks import pools_of
 from node.driver.recorded_homes import RecordedHomes
 from node.driver.timings import Measures
 from node.ledger.factory import read_home
-from node.ledger.home_record import Place
-from node.ledger.managed_etcd.ha_status import Cards
+from node.ledger.home_record import RecordLocator
+from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
 from node.peers.joining.invitations import ClusterFacts, Invitations
@@ -38,7 +38,9 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
 
-def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, place: Place) -> Services:
+def services(
+    config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, location: RecordLocator
+) -> Services:
     """Return what the API answers with; `address`: its own; `place`: where homes' records belong."""
     api = config.api
     return Services(
@@ -47,7 +49,7 @@ def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, addres
         cluster=config.cluster.name,
         version=version(),
         authenticator=Authenticator(
-            base.gossip.key_ring, base.tokens, partial(_tell_first_use, base.events), base.suspensions
+            base.gossip.key_ring, base.tokens, partial(_record_first_token_use, base.events), base.suspensions
         ),
         suspensions=base.suspensions,
         tokens=base.tokens if base.gossip.key_ring is not None else None,
@@ -59,19 +61,21 @@ def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, addres
         peers=base.peers,
         address=address,
         host_network=config.host.network,
-        homes_by_owner=any(root.is_parted for name, root in read_roots(config.files.volumes).items() if name == HOMES),
+        homes_by_owner=any(
+            root.is_per_owner for name, root in read_roots(config.files.volumes).items() if name == HOMES
+        ),
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,
         members=base.gossip.document,
         remove_member=base.gossip.remove,
         member_states=base.gossip.states,
         member_state=base.gossip.state,
-        renamed=base.members.renamed,
+        renamed=base.members.current_name,
         keys=base.key_rotation,
         invitations=_invitations(config, base.gossip),
         protection=base.protection,
         recorded=RecordedHomes(
-            lambda home: read_home(config.ledger, config.cluster.name, home, place),
+            lambda home: read_home(config.ledger, config.cluster.name, home, location),
             SchedulerConfig(history_jobs=config.scheduler.history_jobs_max),
             base.images,
         ),
@@ -89,7 +93,7 @@ def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, addres
             timings=parts.driver.timings,
             pressure=base.runtime.pressure(),
         ),
-        bounds=Bounds(
+        bounds=RequestLimits(
             body_bytes_max=api.body_bytes_max,
             image_bytes_max=api.image_bytes_max,
             stall_timeout_s=api.stall_timeout_s,
@@ -118,9 +122,9 @@ def application(services: Services) -> Load:
     return load
 
 
-def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> Listening:
+def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> ListenConfig:
     api = config.api
-    return Listening(
+    return ListenConfig(
         host=api.host,
         port=api.port,
         socket_path=config.socket_path,
@@ -146,15 +150,15 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
         name=config.cluster.name,
         keys=lambda: path.read_text(encoding="ascii"),
         members=gossip.document,
-        alive=Cards(gossip).alive,
+        alive=HaStatusTable(gossip).alive,
         pools=pools,
-        own_pool=config.runtime.address_pool,
+        local_pool=config.runtime.address_pool,
         routed=config.network.mode == "routed",
         api_port=config.api.port,
     )
     return Invitations(facts)
 
 
-def _tell_first_use(events: ClusterEvents, claims: Claims) -> None:
+def _record_first_token_use(events: ClusterEvents, claims: Claims) -> None:
     text = f"token {claims.id} of {claims.name} (role {claims.role}) was used for the first time"
-    events.own.tell([Notice(NoticeKind.TOKEN_USED, text, by=claims.name, key=claims.id)])
+    events.local.emit([Notice(NoticeKind.TOKEN_USED, text, by=claims.name, key=claims.id)])

@@ -47,33 +47,33 @@ from node.containers.images.registry.shared import SharedRegistries
 from node.containers.images.store import ImageStore
 from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
-from node.containers.volumes.quotas import Rooms
-from node.containers.volumes.registry import VolumeBook
-from node.containers.volumes.user_volumes import OwnVolumes
+from node.containers.volumes.quotas import VolumeQuotas
+from node.containers.volumes.registry import VolumeRegistry
+from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.home_service import HomeService
-from node.driver.load_history import LoadWatch
+from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
 from node.driver.service_control import ServiceControl
 from node.driver.usage import UsageMeter
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import HomeRecord
-from node.ledger.managed_etcd.high_availability import Protection
-from node.ledger.managed_etcd.local_member import OwnPart
+from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import Ledger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.peers.events.cluster import ClusterEvents
-from node.peers.events.log import EventLog, Tell
-from node.peers.events.member_events import MemberNews
+from node.peers.events.log import EventLog, EventSink
+from node.peers.events.member_events import MemberEvents
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
-from node.peers.rpc import Peers, body_sealer
+from node.peers.rpc import Peers, body_cipher
 from node.peers.suspensions import Suspensions
-from node.peers.token_registry import TokenRegister
+from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
 
 LEFT_GRACE_S = 600.0
@@ -92,16 +92,16 @@ class BaseParts:
     peers: Peers
     members: Members
     events: ClusterEvents
-    tokens: TokenRegister
+    tokens: TokenRegistry
     suspensions: Suspensions
     images: ImageExchange
     registries: SharedRegistries
-    volumes: OwnVolumes
+    volumes: UserVolumes
     key_rotation: KeyRotation | None
     grants: Grants
     new_work: NewWorkCheck
     backups: Callable[[], LedgerBackups | None]
-    protection: Protection | None
+    protection: HighAvailability | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,21 +120,25 @@ class SchedulerParts:
     memory: MemoryWatch | None
     disk: DiskWatch | None
     notifier: Notifier
-    load: LoadWatch
+    load: LoadHistory
 
 
 class Assembly:
     def __init__(
-        self, config: AgentConfig, directory: DataDirectory, stands_at: str = "", events_kept_by: Tell | None = None
+        self,
+        config: AgentConfig,
+        directory: DataDirectory,
+        failover_host: str = "",
+        event_sink: EventSink | None = None,
     ) -> None:
         """`stands_at`, `events_kept_by`: see Agent. InvalidConfig for keys and certificates that can't be read."""
         self._config = config
         self._directory = directory
-        self._stands_at = stands_at
-        self._events_kept_by = events_kept_by
+        self._failover_host = failover_host
+        self._event_sink = event_sink
         self._name = config.node_name
         self._keys = config.cluster_keys()
-        self.containers = NodeContainers(config, directory, stands_at, has_keys=self._keys is not None)
+        self.containers = NodeContainers(config, directory, failover_host, has_keys=self._keys is not None)
         self.tls = server_context(config.api.tls_cert, config.api.tls_key or "") if config.api.tls_cert else None
 
     @property
@@ -145,12 +149,12 @@ class Assembly:
     def has_seeds(self) -> bool:
         """Whether there is another node to join by: a list of seeds that is the same everywhere names this one too."""
         settings = self._config.gossip
-        own = {(host, settings.port) for host in (settings.host, self._config.node.address)}
-        return any(split_address("cluster.seeds", seed) not in own for seed in self._config.cluster.seeds)
+        local_addresses = {(host, settings.port) for host in (settings.host, self._config.node.address)}
+        return any(split_address("cluster.seeds", seed) not in local_addresses for seed in self._config.cluster.seeds)
 
     # --- what needs no scheduler
 
-    async def base(self, record: HomeRecord, reserve: SpaceReserve, own: OwnPart | None) -> BaseParts:
+    async def build_base(self, record: HomeRecord, reserve: SpaceReserve, local_etcd: LocalMember | None) -> BaseParts:
         """Open runtime, network and images; nothing is sent to other nodes yet. `own`: None for a stand-in."""
         policy = read_policy(self._config.limits, self._directory.root)
         resources = self._config.resources
@@ -159,23 +163,23 @@ class Assembly:
         network = await open_configured(self._config, runtime, self._directory.root)
         inventory = self.containers.inventory(runtime, devices.instances)
         gossip = GossipService(self._gossip_settings())
-        peers = Peers(self._name, body_sealer(self._name, gossip.key_ring))
+        peers = Peers(self._name, body_cipher(self._name, gossip.key_ring))
         members = Members(self._name, gossip, peers, self.api_address, HomeRegistry(self._directory.homes))
         events = await self._events(peers, members)
         gossip.subscribe(members.on_member, members.on_state)
-        if not self._stands_at:
-            news = MemberNews(events.own.tell)
-            gossip.subscribe(news.on_member, news.on_state)
+        if not self._failover_host:
+            member_events = MemberEvents(events.local.emit)
+            gossip.subscribe(member_events.on_member, member_events.on_state)
         allowed = AllowedRegistries(self._directory.root / "registries", SecretBox(gossip.key_ring, REGISTRIES))
         client = RegistryClient(allowed, self._name)
-        volumes = OwnVolumes(
-            VolumeBook(self._directory.volume_book),
-            Rooms(self._directory.volume_rooms),
-            self._directory.own_volumes,
+        volumes = UserVolumes(
+            VolumeRegistry(self._directory.volume_registry),
+            VolumeQuotas(self._directory.volume_quotas),
+            self._directory.user_volumes,
             self._config.files.own_volumes_bytes,
             peers,
             members.alive,
-            events.own.tell,
+            events.local.emit,
         )
         return BaseParts(
             limit_policy=policy,
@@ -187,22 +191,24 @@ class Assembly:
             peers=peers,
             members=members,
             events=events,
-            tokens=TokenRegister(self._directory.tokens, peers, members.alive),
+            tokens=TokenRegistry(self._directory.tokens, peers, members.alive),
             suspensions=Suspensions(self._directory.suspensions, peers, members.alive),
             images=await self._images(peers, members, client),
             registries=SharedRegistries(allowed, client, peers, members.alive),
             volumes=volumes,
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
             grants=self._grants(gossip.key_ring, volumes),
-            new_work=self._new_work(record, reserve),
+            new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
-            protection=Protection(own, gossip, peers) if own is not None else None,
+            protection=HighAvailability(local_etcd, gossip, peers) if local_etcd is not None else None,
         )
 
     async def _events(self, peers: Peers, members: Members) -> ClusterEvents:
-        kept = self._config.events
-        path = self._directory.events if self._events_kept_by is None else None
-        make = partial(EventLog, path, kept.keep_s, kept.count_max, kept_by=self._events_kept_by, node=self._name)
+        retention = self._config.events
+        path = self._directory.events if self._event_sink is None else None
+        make = partial(
+            EventLog, path, retention.keep_s, retention.count_max, forward_to=self._event_sink, node=self._name
+        )
         return ClusterEvents(await trio.to_thread.run_sync(make), peers, members.alive, members.names)
 
     def _backups(self, record: HomeRecord) -> Callable[[], LedgerBackups | None]:
@@ -241,70 +247,73 @@ class Assembly:
             return None
         return KeyRotation(self._keys, ring, path, peers, members.alive)
 
-    def _grants(self, ring: KeyRing | None, volumes: OwnVolumes) -> Grants:
+    def _grants(self, ring: KeyRing | None, volumes: UserVolumes) -> Grants:
         allowances = read_allowances(
-            self._config.files, self._config.security, self._directory.root, self._directory.own_volumes
+            self._config.files, self._config.security, self._directory.root, self._directory.user_volumes
         )
         files = SecretFiles(self._directory.root / "secrets")
-        return Grants(allowances, JobSecrets(ring), files, volumes.use, volumes.mark_created)
+        return Grants(allowances, JobSecrets(ring), files, volumes.prepare, volumes.mark_created)
 
-    def _new_work(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
+    def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)
-        return NewWorkCheck(disk, self._nothing_new if self._stands_at else record.trouble)
+        return NewWorkCheck(disk, self._failover_refusal if self._failover_host else record.write_error)
 
-    def _nothing_new(self) -> NodeError:
+    def _failover_refusal(self) -> NodeError:
         return Busy(
-            f"Node {self._stands_at} has only taken over the existing jobs of {self._name} and accepts no new work in "
+            f"Node {self._failover_host} has only taken over the existing jobs of {self._name} and accepts no new "
+            "work in "
             "its name. Send the request to another node."
         )
 
     # --- the scheduler and its driver
 
-    async def scheduler(
+    async def build_scheduler(
         self,
         number: int,
         ledger: Ledger,
-        trouble: Callable[[], NodeError | None],
-        base: BaseParts,
+        ledger_error: Callable[[], NodeError | None],
+        build_base: BaseParts,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
         """Make the scheduler, still empty, and connect it with the parts that carry out its actions. Gossip runs
         already.
         """
         machine = Scheduler(
-            self._scheduler_config(), self._name, number, base.gossip.boot_epoch, random.getrandbits(64)
+            self._scheduler_config(), self._name, number, build_base.gossip.boot_epoch, random.getrandbits(64)
         )
-        driver = SchedulerDriver(machine, ledger, trouble)
-        services = await trio.to_thread.run_sync(self.containers.runner_services, base)
-        services = replace(services, address=self.containers.host_of(base))
-        home = self._home(driver, base)
+        driver = SchedulerDriver(machine, ledger, ledger_error)
+        services = await trio.to_thread.run_sync(self.containers.runner_services, build_base)
+        services = replace(services, address=self.containers.published_host(build_base))
+        home = self._home(driver, build_base)
         notifier = Notifier(
             self._directory.notices, self._config.notify, self._config.cluster.name, machine.spec, machine.jobs
         )
         runner = AllocationRunner(services, driver.container_changed, nursery)
-        memory = self.containers.memory_watch(base, services.limiter)
-        sessions = ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.revoked)
-        published = base.network is not None and bool(services.address)
+        memory = self.containers.memory_watch(build_base, services.limiter)
+        sessions = ExecSessions(
+            build_base.runtime, self._directory.run / "sessions", runner.freezer, build_base.tokens.is_revoked
+        )
+        published = build_base.network is not None and bool(services.address)
         sites = NodeSites(
-            self._config, driver, home, base.peers, sessions, nursery,
-            fetch=base.images.content_of, demand=base.runtime.demand_of, published=published,
+            self._config, driver, home, build_base.peers, sessions, nursery,
+            fetch=build_base.images.ensure_content, demand=build_base.runtime.demand_of, published=published,
         )  # fmt: skip
-        kept = NodeServices(self._name, driver, self._service_control(home, base))
+        node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
             home=home,
             sites=sites.local_sites,
-            service_changed=kept.changed,
-            outbox=Outbox(base.peers, driver.received, driver.wait_for_backlog, nursery),
-            publish=GossipThrottle(base.gossip.set_state, nursery).publish,
-            set_timelines=base.members.set_timelines,
-            events=base.events.own,
+            service_changed=node_services.changed,
+            outbox=Outbox(build_base.peers, driver.received, driver.wait_for_backlog, nursery),
+            publish=GossipThrottle(build_base.gossip.set_state, nursery).publish,
+            set_timelines=build_base.members.set_timelines,
+            events=build_base.events.local,
             notifier=notifier,
         )
-        load = LoadWatch(self._directory.load, machine, base.gossip)
-        meter = self.containers.meter(base)
-        nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
+        load = LoadHistory(self._directory.load, machine, build_base.gossip)
+        meter = self.containers.meter(build_base)
+        nursery.start_soon(self.containers.follow_devices, build_base, services.devices, meter)
         return SchedulerParts(
             number,
             driver,
@@ -313,10 +322,10 @@ class Assembly:
             runner,
             sessions,
             sites,
-            kept,
+            node_services,
             meter,
             memory,
-            self.containers.disk_watch(base),
+            self.containers.disk_watch(build_base),
             notifier,
             load,
         )
@@ -328,14 +337,14 @@ class Assembly:
             queue_policy=settings.queue_policy,
             reservations_max=settings.reservations_max,
             estimate_s=settings.estimate_s,
-            **resources.permission(),
+            **resources.overcommit_settings(),
             lost_grace_s=settings.lost_grace_s,
             orphan_grace_s=settings.orphan_grace_s,
             handover_s=settings.handover_s,
             left_grace_s=max(settings.lost_grace_s, LEFT_GRACE_S),
             reports_per_second=settings.reports_per_second,
             history_jobs=settings.history_jobs_max,
-            containers_max=self._config.runtime.addresses,
+            containers_max=self._config.runtime.address_capacity,
             site_drain_s=self._config.door.drain_timeout_s,
             sites_max=self._config.door.sites_max,
             sites_per_owner_max=self._config.door.sites_per_user_max,
@@ -343,20 +352,20 @@ class Assembly:
         )
 
     @staticmethod
-    def _home(driver: SchedulerDriver, base: BaseParts) -> HomeService:
+    def _home(driver: SchedulerDriver, build_base: BaseParts) -> HomeService:
         return HomeService(
             driver,
-            base.images,
-            JobSecrets(base.gossip.key_ring),
-            image_required="rootfs" in base.runtime.features,
-            volumes=base.volumes,
-            require_space=base.new_work.require,
+            build_base.images,
+            JobSecrets(build_base.gossip.key_ring),
+            image_required="rootfs" in build_base.runtime.features,
+            volumes=build_base.volumes,
+            require_space=build_base.new_work.require,
         )
 
-    def _service_control(self, home: HomeService, base: BaseParts) -> ServiceControl:
+    def _service_control(self, home: HomeService, build_base: BaseParts) -> ServiceControl:
         settings = settings_of(self._config)
-        closed = (*settings.closed, settings.inside)
-        if base.network is None:
+        closed = (*settings.blocked_ports, settings.internal_port)
+        if build_base.network is None:
             return ServiceControl(home, None, closed)
-        network = base.network
-        return ServiceControl(home, settings.published, closed, network.service_addresses.of, network.gateways)
+        network = build_base.network
+        return ServiceControl(home, settings.published, closed, network.service_addresses.address_of, network.gateways)

@@ -16,7 +16,7 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
 from node.base.host.accounts import Accounts
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
-from node.base.host.devices.device_instances import InstancePool, Instances, amounts, rules
+from node.base.host.devices.device_instances import DevicePool, Instances, amounts, rules
 from node.base.host.inventory import (
     Inventory,
     UsageSampler,
@@ -24,12 +24,12 @@ from node.base.host.inventory import (
     swap_bytes,
     take_inventory,
 )
-from node.base.host.public_programs import PROGRAMS_FOLDER
+from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.base.host.user_ranges import UserRanges
 from node.base.version import version
-from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
-from node.containers.allocations.monitoring.health import checks
+from node.containers.allocations.monitoring.health import supported_checks
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL, HostGrants
@@ -37,7 +37,7 @@ from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.output import OutputStore
-from node.containers.runtime.factory import RuntimeKind, lxc_obstacles, open_runtime
+from node.containers.runtime.factory import RuntimeKind, lxc_problems, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
 from node.driver.demand import DemandSampler
@@ -45,7 +45,7 @@ from node.driver.usage import UsageMeter
 from node.peers.rpc import Peers
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
-from scheduler.model.task_range import OF_ALL, OF_KEPT, RANGES
+from scheduler.model.task_range import RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
 from scheduler.placement.requirements import (
     ARGUMENTS,
     GUARANTEED,
@@ -76,10 +76,10 @@ log = logs.get("agent")
 class NodeContainers:
     """`stands_at`: see Agent; `has_keys`: whether the cluster has keys, without which users of the host are nobody."""
 
-    def __init__(self, config: AgentConfig, directory: DataDirectory, stands_at: str, *, has_keys: bool) -> None:
+    def __init__(self, config: AgentConfig, directory: DataDirectory, failover_host: str, *, has_keys: bool) -> None:
         self._config = config
         self._directory = directory
-        self._stands_at = stands_at
+        self._failover_host = failover_host
         self._name = config.node_name
         self._has_keys = has_keys
         self.accounts = Accounts(config.host.users, lambda uid: self.ranges.is_container(uid))
@@ -95,16 +95,16 @@ class NodeContainers:
         if settings.kind == "auto" and runtime.name != "lxc":
             log.warning(
                 "LXC containers are not available on this host; tasks will run as plain processes",
-                why="; ".join(lxc_obstacles()),
+                why="; ".join(lxc_problems()),
             )
         return runtime
 
     def inventory(self, runtime: Runtime, devices: Instances) -> Inventory:
         resources = self._config.resources
         extra = {**amounts(resources.extra, devices), EXCLUSIVE_CORES: self._exclusive_cores(runtime)}
-        as_set = Resources(resources.cpu_milli or 0, resources.memory_bytes or 0)
+        configured = Resources(resources.cpu_milli or 0, resources.memory_bytes or 0)
         reserve = Resources(resources.reserve_cpu_milli, resources.reserve_memory_bytes)
-        return take_inventory(as_set, reserve, extra, runtime.name)
+        return take_inventory(configured, reserve, extra, runtime.name)
 
     async def follow_devices(self, base: BaseParts, grants: DeviceGrants, meter: UsageMeter) -> None:
         """Apply changes of the host's devices until cancelled. New devices are usable before they are offered."""
@@ -118,27 +118,27 @@ class NodeContainers:
         await base.devices.run(apply)
 
     def _exclusive_cores(self, runtime: Runtime) -> int:
-        asked = self._config.limits.exclusive_cores_max
+        requested = self._config.limits.exclusive_cores_max
         if "cpuset" not in runtime.abilities:
             return 0
         usable = len(os.sched_getaffinity(0)) - 1
-        if asked is None:
+        if requested is None:
             return usable if self._config.resources.cpu_milli is None else 0
-        return min(asked, usable)
+        return min(requested, usable)
 
     def memory_watch(self, base: BaseParts, limiter: Limiter) -> MemoryWatch | None:
-        if base.runtime.squeezer is None:
+        if base.runtime.throttler is None:
             return None
         total_bytes = base.inventory.allocatable.memory_bytes
-        available = (lambda: total_bytes) if self._is_sliced else available_bytes
-        return MemoryWatch(base.runtime.squeezer, total_bytes, available, limiter.spec)
+        available = (lambda: total_bytes) if self._uses_part_of_host else available_bytes
+        return MemoryWatch(base.runtime.throttler, total_bytes, available, limiter.spec)
 
     def disk_watch(self, base: BaseParts) -> DiskWatch | None:
         low_bytes = self._config.resources.low_disk_bytes
         return DiskWatch(base.runtime, self._directory.root, low_bytes) if low_bytes else None
 
     @property
-    def _is_sliced(self) -> bool:
+    def _uses_part_of_host(self) -> bool:
         """Whether this node has a part of its host only."""
         return self._config.resources.memory_bytes is not None
 
@@ -154,19 +154,21 @@ class NodeContainers:
             output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
             grants=base.grants,
             limiter=self._limiter(base),
-            devices=DeviceGrants(InstancePool(root / "devices.json", base.devices.instances), base.runtime.features),
+            devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),
             settings=settings,
             host=self._host_grants(base.peers),
             cluster=self._config.cluster.name,
-            offered=Offered(offered.cpu_milli, offered.memory_bytes, self._config.resources.memory_once),
+            offered=OfferedResources(
+                offered.cpu_milli, offered.memory_bytes, self._config.resources.never_overcommits_memory
+            ),
         )
 
     def _host_grants(self, peers: Peers) -> HostGrants:
         async def fetch(home: str, job: int) -> str:
             return (await peers.call(home, SCRIPT_CALL, str(job).encode(), SCRIPT_TIMEOUT_S)).decode()
 
-        folder = "" if self.users_socket is None else str(self.users_socket.parent)
-        return HostGrants(self._name, self._config.host, self.accounts, fetch, folder)
+        directory = "" if self.users_socket is None else str(self.users_socket.parent)
+        return HostGrants(self._name, self._config.host, self.accounts, fetch, directory)
 
     @cached_property
     def ranges(self) -> UserRanges:
@@ -179,16 +181,16 @@ class NodeContainers:
         """The socket for this host's own users. Only an agent that runs as root, and is no stand-in, can run jobs as
         them.
         """
-        able = os.geteuid() == 0 and self._has_keys and not self._stands_at
-        return self._config.users_socket if able else None
+        supported = os.geteuid() == 0 and self._has_keys and not self._failover_host
+        return self._config.users_socket if supported else None
 
-    async def offer_programs(self) -> None:
+    async def install_user_programs(self) -> None:
         """Have the programs that this host's users call the agent with, wherever Fofoca itself is installed."""
         if self.users_socket is None:
             return
-        folder, library = self.users_socket.parent / PROGRAMS_FOLDER, self._directory.root / "programs"
+        directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / "programs"
         try:
-            await trio.to_thread.run_sync(user_programs.offer, folder, library)
+            await trio.to_thread.run_sync(user_programs.install, directory, library)
         except (NodeError, OSError) as error:
             log.warning("cannot install the fofoca and Slurm commands for this host's users", why=str(error))
 
@@ -197,26 +199,26 @@ class NodeContainers:
         if "cpuset" in runtime.abilities:
             pool = CorePool(self._directory.root / "cores.json", cores_by_memory_node(), self._exclusive_cores(runtime))
         # v1 bounds memory and swap together, so that the host may swap out whatever there is of it.
-        can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._is_sliced and swap_bytes() > 0
-        swaps = can_swap and bool(self._config.resources.permission()["learn_memory"])
+        can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._uses_part_of_host and swap_bytes() > 0
+        swaps = can_swap and bool(self._config.resources.overcommit_settings()["learn_memory"])
         return Limiter(base.limit_policy, pool, runtime.features, runtime.update, swaps=swaps)
 
-    def host_of(self, base: BaseParts) -> str:
+    def published_host(self, base: BaseParts) -> str:
         """Return where other nodes reach this one's containers, empty where these have addresses for that."""
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 
     def meter(self, base: BaseParts) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
-        guaranteed = {GUARANTEED} if self._config.resources.guarantees else set()
-        own = policy.labels(runtime.abilities | guaranteed | {TIME})
-        own |= self._host_grants(base.peers).labels(runtime.features)
-        own |= network.labels() if network is not None else {}
-        own |= {CHECKS: checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
-        own |= {SERVICES: INSTANCES, IMAGES: f"{ARGUMENTS},{INIT}"}
-        own |= {RANGES: OF_KEPT if runtime.workers.need_containers else OF_ALL}
-        labels = {"node": self._name, VERSION: version(), **self._config.node.labels, **own}
-        sampler = None if self._is_sliced else UsageSampler()
+        guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
+        built_in = policy.labels(runtime.abilities | guaranteed | {TIME})
+        built_in |= self._host_grants(base.peers).labels(runtime.features)
+        built_in |= network.labels() if network is not None else {}
+        built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
+        built_in |= {SERVICES: INSTANCES, IMAGES: f"{ARGUMENTS},{INIT}"}
+        built_in |= {RANGES: RANGES_FOR_REUSE if runtime.workers.need_containers else RANGES_FOR_ALL}
+        labels = {"node": self._name, VERSION: version(), **self._config.node.labels, **built_in}
+        sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
         demand = DemandSampler(runtime.demand, min(DEMAND_INTERVAL_S, step_s / SAMPLES_PER_STEP_MIN))
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))

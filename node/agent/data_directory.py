@@ -13,7 +13,7 @@ from node.base.host.errors import HostError
 
 # Searchable, not listable: a container's mapped root must reach its own overlay below. What is secret lies in
 # folders and files that are closed themselves.
-_PASSABLE_MODE = 0o711
+_TRAVERSABLE_MODE = 0o711
 _PRIVATE_MODE = 0o700
 
 
@@ -38,11 +38,11 @@ class DataDirectory:
         """How full this node and its cluster were (node.driver.load_history)."""
         self.notices = root / "notices"
         """Notifications not sent yet (node.agent.notify.notifier)."""
-        self.own_volumes = root / "volumes"
+        self.user_volumes = root / "volumes"
         """Users' own volumes (node.containers.volumes.user_volumes)."""
-        self.volume_book = root / "volume-nodes"
+        self.volume_registry = root / "volume-nodes"
         """On which node each own volume of the cluster lies (node.containers.volumes.registry)."""
-        self.volume_rooms = root / "volume-rooms"
+        self.volume_quotas = root / "volume-rooms"
         """How much room operators give them (node.containers.volumes.quotas)."""
         self.tokens = root / "tokens"
         """Tokens that were shown or revoked (node.peers.token_registry)."""
@@ -68,15 +68,15 @@ class DataDirectory:
         Raises HostError if the directory is a link, belongs to another user, or cannot be written.
         """
         for path, mode in (
-            (self.root, _PASSABLE_MODE),
+            (self.root, _TRAVERSABLE_MODE),
             (self.images, _PRIVATE_MODE),
-            (self.containers, _PASSABLE_MODE),
+            (self.containers, _TRAVERSABLE_MODE),
             (self.run, _PRIVATE_MODE),
         ):
-            _prepare_folder(path, mode)
+            _prepare_directory(path, mode)
 
 
-def _prepare_folder(path: Path, mode: int) -> None:
+def _prepare_directory(path: Path, mode: int) -> None:
     try:
         path.mkdir(mode=mode, parents=True, exist_ok=True)
         status = path.lstat()

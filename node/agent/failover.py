@@ -20,16 +20,16 @@ import trio
 
 from node.base import logs
 from node.base.config.agent import AgentConfig
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.base.config.limits import LimitsSection
 from node.base.config.sections import NetworkSection, ResourcesSection, join_address
 from node.base.errors import NodeError
-from node.ledger.home_record import Place
+from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import LedgerElsewhere, LedgerLocked
-from scheduler.placement.requirements import STAND_IN
+from scheduler.placement.requirements import FAILOVER_LABEL
 
-LOOK_S = 1.0
-TURN_S = 3.0
+POLL_INTERVAL_S = 1.0
+STAGGER_S = 3.0
 FAILED = "failed"
 
 Members = Callable[[], Sequence[Mapping[str, object]]]
@@ -37,7 +37,7 @@ Members = Callable[[], Sequence[Mapping[str, object]]]
 log = logs.get("stand-ins")
 
 
-class StandIns:
+class FailoverManager:
     """The homes that this node stands in for; `carry_on` runs an agent until its home is back."""
 
     def __init__(
@@ -45,18 +45,18 @@ class StandIns:
         config: AgentConfig,
         members: Members,
         gossip_address: Callable[[], tuple[str, int]],
-        carry_on: Callable[[AgentConfig], Awaitable[None]],
-        place: Place,
+        run_agent: Callable[[AgentConfig], Awaitable[None]],
+        location: RecordLocator,
     ) -> None:
         self._config = config
-        self._me = config.node_name
+        self._node_name = config.node_name
         self._members = members
         self._gossip_address = gossip_address
-        self._carry_on = carry_on
-        self._place = place
+        self._run_agent = run_agent
+        self._location = location
         self._failed_since_s: dict[str, float] = {}
-        self._here: set[str] = set()
-        self._elsewhere: set[str] = set()
+        self._taken_over: set[str] = set()
+        self._not_replicated: set[str] = set()
         """Failed homes whose record only their own host has."""
 
     async def run(self) -> None:
@@ -65,48 +65,54 @@ class StandIns:
             return
         async with trio.open_nursery() as nursery:
             while True:
-                await self._place.elsewhere(None)
-                for home in self.due(trio.current_time()):
-                    self._here.add(home)
-                    nursery.start_soon(self._stand_in, home)
-                await trio.sleep(LOOK_S)
+                await self._location.wait_for_move(None)
+                for home in self.due_homes(trio.current_time()):
+                    self._taken_over.add(home)
+                    nursery.start_soon(self._take_over, home)
+                await trio.sleep(POLL_INTERVAL_S)
 
-    def due(self, now_s: float) -> list[str]:
+    def due_homes(self, now_s: float) -> list[str]:
         """Return the homes that failed long enough ago for this node to try."""
         states = {str(member["name"]): member["state"] for member in self._members()}
-        failed = {name for name, state in states.items() if state == FAILED and name != self._me}
-        self._elsewhere &= failed
-        self._failed_since_s = {name: self._failed_since_s.get(name, now_s) for name in failed - self._elsewhere}
-        alive = [self._me, *(name for name, state in states.items() if state == "alive" and name != self._me)]
+        failed = {name for name, state in states.items() if state == FAILED and name != self._node_name}
+        self._not_replicated &= failed
+        self._failed_since_s = {name: self._failed_since_s.get(name, now_s) for name in failed - self._not_replicated}
+        alive = [
+            self._node_name,
+            *(name for name, state in states.items() if state == "alive" and name != self._node_name),
+        ]
         return [
             name
             for name, since_s in sorted(self._failed_since_s.items())
-            if name not in self._here
-            and now_s >= since_s + self._config.ledger.failed_s + TURN_S * _turn(name, self._me, alive)
+            if name not in self._taken_over
+            and now_s
+            >= since_s
+            + self._config.ledger.failover_after_s
+            + STAGGER_S * _takeover_position(name, self._node_name, alive)
         ]
 
-    async def _stand_in(self, home: str) -> None:
+    async def _take_over(self, home: str) -> None:
         try:
-            config = stand_in_config(self._config, home, self._gossip_address())
+            config = failover_config(self._config, home, self._gossip_address())
             log.info("taking over for a failed home node", home=home)
-            await self._carry_on(config)
+            await self._run_agent(config)
             log.info("failover finished: the home node has returned or was removed", home=home)
         except Exception as error:  # noqa: BLE001 (whatever ends a stand-in must not end the node)
             leaf = _first_leaf(error)
             if isinstance(leaf, LedgerElsewhere):
-                self._elsewhere.add(home)
-            _tell(home, leaf)
+                self._not_replicated.add(home)
+            _log_failure(home, leaf)
         finally:
-            self._here.discard(home)
+            self._taken_over.discard(home)
             self._failed_since_s.pop(home, None)
 
 
-def _turn(home: str, me: str, alive: Sequence[str]) -> int:
+def _takeover_position(home: str, node_name: str, alive: Sequence[str]) -> int:
     """Return how many live nodes come before this one to stand in for a home. The order differs for each home."""
-    return sorted(alive, key=lambda name: hashlib.blake2b(f"{home} {name}".encode()).digest()).index(me)
+    return sorted(alive, key=lambda name: hashlib.blake2b(f"{home} {name}".encode()).digest()).index(node_name)
 
 
-def stand_in_config(config: AgentConfig, home: str, gossip_address: tuple[str, int]) -> AgentConfig:
+def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, int]) -> AgentConfig:
     """Return the configuration of an agent that carries on a home here, and does nothing else. InvalidConfig."""
     seed = join_address(*gossip_address)
     api_port, gossip_port = _free_ports(config.api.host, 2)
@@ -117,7 +123,7 @@ def stand_in_config(config: AgentConfig, home: str, gossip_address: tuple[str, i
             name=home,
             number=None,
             data_dir=str(config.data_dir / "stand_ins" / home),
-            labels={STAND_IN: config.node_name},
+            labels={FAILOVER_LABEL: config.node_name},
         ),
         cluster=replace(config.cluster, seeds=(seed, *config.cluster.seeds)),
         gossip=replace(config.gossip, port=gossip_port),
@@ -127,7 +133,7 @@ def stand_in_config(config: AgentConfig, home: str, gossip_address: tuple[str, i
         runtime=replace(config.runtime, kind="process"),
         network=NetworkSection(),
         limits=LimitsSection(),
-        door=DoorSection(),
+        door=GatewaySection(),
         ledger=replace(config.ledger, stand_in=False),
     )
 
@@ -154,7 +160,7 @@ def _free_ports(host: str, count: int) -> list[int]:
     return ports
 
 
-def _tell(home: str, error: BaseException) -> None:
+def _log_failure(home: str, error: BaseException) -> None:
     if isinstance(error, LedgerLocked | LedgerElsewhere):
         log.info("not taking over for the home node", home=home, why=str(error))
     elif isinstance(error, NodeError | OSError):

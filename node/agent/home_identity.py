@@ -17,12 +17,12 @@ import trio
 
 from node.agent.data_directory import DataDirectory
 from node.base import logs
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.config.agent import AgentConfig
 from node.base.config.sections import join_address
 from node.base.errors import IdentityTaken, InvalidConfig
 from node.base.host import cgroups
-from node.base.host.process_tree import naming
+from node.base.host.process_tree import find_by_path_argument
 from node.driver.members import Members
 from node.ledger.protocol import Content
 from node.ledger.row_check import AGENT_TABLE, LONG_NUMBER_KEY, NUMBER_KEY, node_number, number_key
@@ -47,24 +47,24 @@ from scheduler.model.timeline import StartEvidence, first_sequence
 
 NEWEST = "newest"
 """What a node publishes of its ledger: the newest job's sequence, so that others know when its disk was set back."""
-NEWEST_EVERY_S = 2.0
-NEWEST_A_SECOND = 5
+NEWEST_INTERVAL_S = 2.0
+NEWEST_RATE_MAX = 5
 """How many times a second all nodes together publish it at most."""
-LEARN_S = 10.0
+FETCH_HOMES_TIMEOUT_S = 10.0
 """How long a node without a record waits for others that know its former homes."""
 
 log = logs.get("agent")
 
 
-def known_as(config: AgentConfig, rows: Content) -> str:
+def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
     """Return the name under which others know what goes on here, empty if that is this node's. They ask for its jobs
     and tasks by it: under another name these would start a second time.
     """
     former = GossipIdentity(config.node_name, config.data_dir).last()[0]
     if former in ("", config.node_name):
         return ""
-    held = read_table(rows, ALLOCATIONS, AllocationRecord).values()
-    return former if any(each.result is None for each in held) or any_unfinished(rows) else ""
+    allocations = read_table(rows, ALLOCATIONS, AllocationRecord).values()
+    return former if any(each.result is None for each in allocations) or any_unfinished(rows) else ""
 
 
 async def check_name(config: AgentConfig, gossip: GossipService, other_name: str, newest: int, in_etcd: bool) -> str:
@@ -75,7 +75,7 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
     Where the record is `in_etcd`, its lock says who the home is, and a stand-in may still be saying goodbye.
     """
     former, last_boot = gossip.last_start()
-    known = await gossip.ask_about(config.node_name)
+    known = await gossip.query_name(config.node_name)
     if known.alive_at is not None and not in_etcd:
         raise IdentityTaken(
             "node.name",
@@ -85,7 +85,7 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
             "To replace the other node, stop it first.",
         )
     if former not in ("", config.node_name) and not in_etcd:
-        original = (await gossip.ask_about(former)).alive_at
+        original = (await gossip.query_name(former)).alive_at
         if original is not None:
             raise IdentityTaken(
                 "node.data_dir",
@@ -132,7 +132,7 @@ class HomeIdentity:
         config: AgentConfig,
         directory: DataDirectory,
         rows: Content,
-        earlier: str,
+        peer_evidence: str,
         first_start: Path | None,
         *,
         has_seeds: bool,
@@ -141,16 +141,16 @@ class HomeIdentity:
         """`earlier`: what check_name said; `first_start`: a file that is there if this node never started before."""
         self._config = config
         self._rows = rows
-        self._earlier = earlier
+        self._peer_evidence = peer_evidence
         self._has_seeds = has_seeds
         self._in_etcd = in_etcd
         self._used_before = directory.was_used
         self._first_start = first_start
         self._never_started = False
-        self._began = ""
+        self._first_timeline_id = ""
         self.witness = LedgerWitness(directory.ledger_witness, directory.ledger)
 
-    async def number(self, members: Members, boot_epoch: int, but: int = 0) -> NodeNumber:
+    async def number(self, members: Members, boot_epoch: int, excluded: int = 0) -> NodeNumber:
         """Return this node's number: configured, remembered, or claimed now. `but`: one that it has to give up."""
         before = node_number(self._rows)
         self._never_started = self._take_first_start() and not before
@@ -162,42 +162,42 @@ class HomeIdentity:
                 f"Use {before}, because the ids of this node's existing jobs contain that number.",
             )
         if not before:
-            await self._learn(members, boot_epoch, wait=not configured)
-        if number := configured or (before if before != but else 0):
+            await self._fetch_previous_homes(members, boot_epoch, wait=not configured)
+        if number := configured or (before if before != excluded else 0):
             return NodeNumber(number, before)
         number = await members.claim_number(
             boot_epoch=boot_epoch,
-            seeds=self._has_seeds or bool(but),
+            seeds=self._has_seeds or bool(excluded),
             probe_interval_s=self._config.gossip.probe_interval_s,
-            but=but,
+            excluded=excluded,
         )
         return NodeNumber(number, before)
 
-    async def _learn(self, members: Members, boot_epoch: int, *, wait: bool) -> None:
+    async def _fetch_previous_homes(self, members: Members, boot_epoch: int, *, wait: bool) -> None:
         """Learn which homes there were. `wait`: for as long as there is nobody to ask, for a number has to be free."""
-        if self._never_started or not (self._has_seeds or self._left_behind()):
+        if self._never_started or not (self._has_seeds or self._describe_leftovers()):
             members.homes.complete = True  # it is the first node, or one of the first
         elif self._has_seeds:
-            await members.meet(wait)
-            await members.learn_homes(boot_epoch, LEARN_S)
+            await members.wait_for_peer(wait)
+            await members.learn_homes(boot_epoch, FETCH_HOMES_TIMEOUT_S)
 
     def next_timeline(self, number: NodeNumber, members: Members) -> BeginTimeline | None:
         """Return the timeline to begin, if there is reason to. Raises ClockUnset."""
-        if why := self._evidence(number, members).why_new_timeline():
-            log.warning("new job ids will skip ahead of all ids that may have been issued before", why=why)
+        if reason := self._evidence(number, members).new_timeline_reason():
+            log.warning("new job ids will skip ahead of all ids that may have been issued before", why=reason)
             sequence = first_sequence(time.time(), number.now, last_sequence(self._rows, number.now), random.random())
-            elsewhere = not self._in_etcd and self.witness.from_elsewhere
+            elsewhere = not self._in_etcd and self.witness.from_other_machine
             return BeginTimeline(secrets.token_hex(4), sequence, elsewhere)
         if TIMELINES in self._rows.get(META, {}):
             return None
         first = BeginTimeline(secrets.token_hex(4))
-        self._began = "" if number.before else first.id
+        self._first_timeline_id = "" if number.before else first.id
         return first
 
     def _evidence(self, number: NodeNumber, members: Members) -> StartEvidence:
         empty = not number.before
         meta = self._rows.get(META, {})
-        asked = empty and not self._never_started
+        needs_peers = empty and not self._never_started
         return StartEvidence(
             empty=empty,
             never_started=self._never_started,
@@ -205,39 +205,39 @@ class HomeIdentity:
             lacks_commits="the ledger was restored or repaired" if MAY_LACK_COMMITS in meta else "",
             behind=self._is_behind(),
             # A record in etcd has one writer at a time, wherever that is: what lies on this host tells nothing of it.
-            copied="" if self._in_etcd or empty or TIMELINES not in meta else self._copied(),
-            left_behind=self._left_behind() if asked else "",
-            known=self._known(number.now, members)
-            if asked
+            copied="" if self._in_etcd or empty or TIMELINES not in meta else self._describe_copy_evidence(),
+            left_behind=self._describe_leftovers() if needs_peers else "",
+            seen_by_peers=self._describe_peer_evidence(number.now, members)
+            if needs_peers
             else ""
             if self._in_etcd or self._never_started
-            else self._earlier,
-            nobody_asked=asked and not members.homes.complete,
+            else self._peer_evidence,
+            peers_unavailable=needs_peers and not members.homes.complete,
         )
 
-    def _known(self, number: int, members: Members) -> str:
+    def _describe_peer_evidence(self, number: int, members: Members) -> str:
         if name := members.homes.holder(number):
             return f"the ledger is empty, and {name} has issued job ids with this node's number, {number}"
-        return self._earlier
+        return self._peer_evidence
 
     @property
     def may_be_a_copy(self) -> bool:
         """Whether nothing shows that the directory was last used here."""
-        return self.witness.missing or bool(self.witness.copied())
+        return self.witness.missing or bool(self.witness.copy_evidence())
 
     @property
     def directory_replaced(self) -> bool:
         """Whether what lies here is not what the last agent left. Directories of the first release don't tell."""
-        tells = TIMELINES in self._rows.get(META, {})
-        return self._is_behind() or (tells and bool(self._copied()))
+        has_timelines = TIMELINES in self._rows.get(META, {})
+        return self._is_behind() or (has_timelines and bool(self._describe_copy_evidence()))
 
     def _is_behind(self) -> bool:
         return self.witness.sequence > last_sequence(self._rows, node_number(self._rows))
 
-    def _copied(self) -> str:
+    def _describe_copy_evidence(self) -> str:
         if self.witness.missing:
             return "the ledger was placed in a directory that has none of the node's other files"
-        return self.witness.copied()
+        return self.witness.copy_evidence()
 
     def _take_first_start(self) -> bool:
         """Removed before anything is written: a start that fails in between is no first one, which does no harm."""
@@ -249,18 +249,18 @@ class HomeIdentity:
             return False
         return True
 
-    def _left_behind(self) -> str:
+    def _describe_leftovers(self) -> str:
         """What an earlier ledger's agent and its containers have left on this host."""
         if self._used_before:
             return "its data directory was used before"
-        if any(True for _ in naming(self._config.data_dir / "containers")):
+        if any(True for _ in find_by_path_argument(self._config.data_dir / "containers")):
             return "containers of a previous agent are running on this host"
         root = self._config.runtime.cgroup_root
         if self._config.runtime.kind != "process" and cgroups.Cgroups(root).names():
             return f"cgroups of a previous agent's containers exist below {root}"
         return ""
 
-    async def settle(self, number: NodeNumber) -> None:
+    async def mark_trusted(self, number: NodeNumber) -> None:
         """Once number and timeline are durable: the ledger is trusted from now on."""
         try:
             newest = last_sequence(self._rows, number.now)
@@ -271,24 +271,24 @@ class HomeIdentity:
                 why=str(error),
             )
 
-    async def tell_newest(self, gossip: GossipService) -> None:
+    async def publish_newest_sequence(self, gossip: GossipService) -> None:
         """Let others know how far the ledger has come."""
-        told = 0
+        published = 0
         while True:
-            if (newest := self.witness.newest) > told:
+            if (newest := self.witness.newest) > published:
                 gossip.set_state(NEWEST, b"%d" % newest, often=True)
-                told = newest
-            await rest(max(NEWEST_EVERY_S, len(gossip.members()) / NEWEST_A_SECOND))
+                published = newest
+            await aligned_sleep(max(NEWEST_INTERVAL_S, len(gossip.members()) / NEWEST_RATE_MAX))
 
-    async def compare(self, name: str, members: Members) -> BeginTimeline | None:
+    async def compare_with_peer(self, name: str, members: Members) -> BeginTimeline | None:
         """A node was met. If this one began with small ids because there was nobody to ask, and the other knows of such
         ids, return the timeline that goes on above them."""
-        if not self._began or self._has_seeds:
+        if not self._first_timeline_id or self._has_seeds:
             return None
-        await members.ask_homes(name)
-        by = members.homes.holder(members.number, but=self._began)
-        if not by:
+        await members.fetch_homes(name)
+        issuer = members.homes.holder(members.number, except_timeline=self._first_timeline_id)
+        if not issuer:
             return None
-        self._began = ""
-        log.warning("new job ids will skip ahead of the ids that were issued before", by=by)
+        self._first_timeline_id = ""
+        log.warning("new job ids will skip ahead of the ids that were issued before", by=issuer)
         return BeginTimeline(secrets.token_hex(4), first_sequence(time.time(), members.number))

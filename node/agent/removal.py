@@ -17,24 +17,24 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import InvalidValue
 from node.base.host.cgroups import Cgroups
 from node.base.host.mounts import mount_calls
-from node.base.host.mounts.mount_calls import mount_places
+from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.runtime.lxc.paths import LXC_LOCKS
-from node.ledger.managed_etcd.local_member import OwnPart
+from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup
 from scheduler.core.records import JOBS
 
-OF_ITSELF = ("ledger.*", "homes", "gossip.json", "boot")
+IDENTITY_FILES = ("ledger.*", "homes", "gossip.json", "boot")
 """The files from which a node knows its identity."""
 
 
-def take_down(config: AgentConfig) -> None:
+def remove_from_host(config: AgentConfig) -> None:
     """Remove what a node has on its host outside of its data directory, once its containers have ended. Blocks."""
     root = Path(config.data_dir).resolve()
-    OwnPart(config, config.data_dir).process.stop()
+    LocalMember(config, config.data_dir).process.stop()
     network.remove(config, config.data_dir)
-    for place in reversed(_mounts_below(root)):
-        mount_calls.detach(place)
+    for mount_point in reversed(_mounts_below(root)):
+        mount_calls.detach(mount_point)
     Cgroups(config.runtime.cgroup_root).remove_root()
     locks = LXC_LOCKS / DataDirectory(root).containers.relative_to("/")
     shutil.rmtree(locks, ignore_errors=True)
@@ -48,10 +48,10 @@ def leave(config: AgentConfig, *, forget: bool) -> None:
     directory = DataDirectory(Path(config.data_dir))
     if not directory.was_used:
         return
-    OwnPart(config, config.data_dir).forget()
+    LocalMember(config, config.data_dir).wipe()
     network.remove(config, config.data_dir)
     if forget and config.ledger.kind == "sqlite" and _is_without_jobs(directory.ledger):
-        for pattern in OF_ITSELF:
+        for pattern in IDENTITY_FILES:
             for path in directory.root.glob(pattern):
                 path.unlink()
 
@@ -63,4 +63,4 @@ def _is_without_jobs(ledger: Path) -> bool:
 
 
 def _mounts_below(root: Path) -> list[Path]:
-    return [Path(place) for place in mount_places() if place.startswith(f"{root}/")]
+    return [Path(mount_point) for mount_point in list_mount_points() if mount_point.startswith(f"{root}/")]

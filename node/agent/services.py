@@ -18,7 +18,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
 from scheduler.model.events import PinServiceAddress
 
-SETTLE_S = 0.02
+DEBOUNCE_S = 0.02
 RETRY_S = 1.0
 
 log = logs.get("services")
@@ -32,7 +32,7 @@ class NodeServices:
         self._machine = driver.machine
         self._post = driver.post
         self._wake = trio.Event()
-        self._ours: set[PortKey] = set()
+        self._published: set[PortKey] = set()
         self._taken: set[PortKey] = set()
         self.control = control
 
@@ -44,42 +44,42 @@ class NodeServices:
         """Have ports and addresses of services lead to the instances that are ready, until cancelled."""
         if network is not None:
             async with trio.open_nursery() as nursery:
-                await self._lead(network, LoopbackPorts(nursery))
+                await self._update_routes(network, LoopbackPorts(nursery))
 
-    async def _lead(self, network: ContainerNetwork, loopback: LoopbackPorts) -> None:
+    async def _update_routes(self, network: ContainerNetwork, loopback: LoopbackPorts) -> None:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            addresses = network.service_addresses.follow(self._machine.service_address_steps())
+            addresses = network.service_addresses.assign(self._machine.service_address_steps())
             served = self._machine.served()
             if served is None:
                 continue
             for key, step in network.service_addresses.displaced.items():
                 self._post(PinServiceAddress(key, step))
-            routes = self._free(routes_of(served, self._node), network.gateways)
-            loopback.follow(routes)
-            ways = {
+            routes = self._without_busy_ports(routes_of(served, self._node), network.gateways)
+            loopback.update_routes(routes)
+            address_routes = {
                 address: address_route(address, served[key], self._node, routed=network.routed)
                 for key, address in addresses.items()
                 if served.get(key)
             }
             try:
-                await trio.to_thread.run_sync(network.follow_services, routes, ways)
+                await trio.to_thread.run_sync(network.update_services, routes, address_routes)
             except NetworkError as error:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))
                 self._wake.set()
                 await trio.sleep(RETRY_S)
-            await trio.sleep(SETTLE_S)
+            await trio.sleep(DEBOUNCE_S)
 
-    def _free(self, routes: Routes, gateways: Iterable[str] = ()) -> Routes:
+    def _without_busy_ports(self, routes: Routes, gateways: Iterable[str] = ()) -> Routes:
         """Leave out ports that programs of this host listen on: theirs are never taken away."""
-        unsure = routes.keys() - self._ours
-        taken = unsure & listening_ports(gateways) if unsure else set[PortKey]()
+        unchecked = routes.keys() - self._published
+        taken = unchecked & listening_ports(gateways) if unchecked else set[PortKey]()
         for protocol, port in taken - self._taken:
             log.warning(
                 "a service's port is not published on this node because another program is using it",
                 port=port,
                 kind=protocol,
             )
-        self._ours, self._taken = routes.keys() - taken, taken
+        self._published, self._taken = routes.keys() - taken, taken
         return {key: route for key, route in routes.items() if key not in taken}

@@ -16,8 +16,8 @@ from node.containers.network.container_network import ContainerNetwork
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
-from node.gateway.proxy.catalogue import Catalogue, follow, read_catalogue
-from node.gateway.proxy.metrics import DoorMetrics
+from node.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
+from node.gateway.proxy.metrics import GatewayMetrics
 from node.gateway.sites.call_handlers import SiteCallHandlers
 from node.gateway.sites.directory import SiteDirectory
 from node.gateway.sites.image_copies import ImageCopies
@@ -49,30 +49,30 @@ class NodeSites:
         InvalidConfig for a bad catalogue.
         """
         self.config = config.door
-        self.metrics = DoorMetrics()
+        self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
-        copies = ImageCopies(peers, driver.machine.keepers, fetch, nursery)
+        copies = ImageCopies(peers, driver.machine.controller_nodes, fetch, nursery)
         self.local_sites = LocalSites(driver, peers, nursery, copy=copies.ensure_copy)
         self.call_handlers = SiteCallHandlers(
             driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand
         )
-        self.directory = SiteDirectory(peers, driver.machine.keepers, nursery, published=published)
+        self.directory = SiteDirectory(peers, driver.machine.controller_nodes, nursery, published=published)
         self._post = driver.post
         nursery.start_soon(self.directory.uses.run)
-        nursery.start_soon(follow, self.catalogue, config.door.catalogue)
+        nursery.start_soon(reload_on_change, self.catalogue, config.door.catalogue)
 
-    def follow(self, event: Event) -> None:
+    def on_member_event(self, event: Event) -> None:
         """Tell the machine, and the door what it means for it: an agent that stopped leaves its containers running."""
         self._post(event)
         match event:
             case MemberFailed() | MemberForgotten():
-                self.directory.on_gone(event.node)
+                self.directory.on_node_failed(event.node)
             case MemberDown() | MemberLeft():
-                self.directory.on_away(event.node)
+                self.directory.on_node_unreachable(event.node)
         if isinstance(event, MemberUp | MemberForgotten):
-            self.directory.on_back(event.node)
+            self.directory.on_node_returned(event.node)
 
-    async def listen_inside(self, network: ContainerNetwork | None, nursery: trio.Nursery) -> None:
+    async def listen_for_containers(self, network: ContainerNetwork | None, nursery: trio.Nursery) -> None:
         """Listen for containers that say they are busy, on nodes whose containers have a network."""
         if network is None:
             return

@@ -20,7 +20,7 @@ class ServiceManager:
         usec = environment.get("WATCHDOG_USEC", "")
         self._watchdog_s = int(usec) / 1e6 if watched and usec.isdigit() else 0.0
 
-    def tell(self, state: str) -> None:
+    def notify(self, state: str) -> None:
         """Send a line such as READY=1. A manager that is gone or busy misses it; the next one tells again."""
         if self._address:
             with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
@@ -29,5 +29,5 @@ class ServiceManager:
     async def keep_alive(self) -> None:
         """Send the watchdog's signal, three times in each of its intervals; return if the manager wants none."""
         while self._address and self._watchdog_s:
-            self.tell("WATCHDOG=1")
+            self.notify("WATCHDOG=1")
             await trio.sleep(self._watchdog_s / 3)

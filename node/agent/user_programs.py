@@ -9,19 +9,19 @@ from node.base.host import public_programs
 from node.containers.runtime import steps
 
 
-def offer(folder: Path, library: Path) -> None:
+def install(directory: Path, library: Path) -> None:
     """Write them; `library`: for what they need. NoPublicPython, OSError.
 
     `srun` is a small compiled program, because jobs may call it a hundred times a second. The programs it needs are
     beside it.
     """
     program = steps.build(library.parent / "bin")
-    programs = {**public_programs.PROGRAMS, steps.FURTHER: public_programs.SLURM}
+    programs = {**public_programs.PROGRAMS, steps.FALLBACK_PROGRAM: public_programs.SLURM}
     if program is not None:
         del programs[steps.PROGRAM]
-    public_programs.write(folder, library, programs)
+    public_programs.write(directory, library, programs)
     if program is not None:
-        fresh = folder / f".{steps.PROGRAM}"
-        shutil.copyfile(program, fresh)
-        fresh.chmod(0o755)
-        fresh.replace(folder / steps.PROGRAM)
+        temporary = directory / f".{steps.PROGRAM}"
+        shutil.copyfile(program, temporary)
+        temporary.chmod(0o755)
+        temporary.replace(directory / steps.PROGRAM)

@@ -13,9 +13,9 @@ from node.api import console, openapi
 from node.api.cluster import events, high_availability, joining, keys, nodes, settings, tokens, trends, users
 from node.api.cluster.metrics import Monitoring
 from node.api.framework import forward, forwarded_requests, problems
-from node.api.framework.request import FORWARDED, SealedEndpoint, read_body
+from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
 from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
-from node.api.framework.rpc import MEDIA_TYPE, carry_out
+from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
 from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, update_job, usage
 from node.api.storage import images, registries, volumes
@@ -41,7 +41,7 @@ def build(services: Services) -> ASGIApp:
         Route("/health/live", monitoring.live),
         Route("/health/ready", monitoring.ready),
     ]
-    app = Router(routes, redirect_slashes=False, default=_nothing_here)
+    app = Router(routes, redirect_slashes=False, default=_not_found)
     for method in (forward.METHOD, forward.WAITING_METHOD):
         services.peers.register(method, forwarded_requests.receiver(app))
     for method, receiver in CALLS.items():
@@ -53,23 +53,23 @@ async def _receive(services: Services, receiver: Receiver, _sender: str, payload
     return await receiver(services, payload)
 
 
-async def _nothing_here(scope: Scope, receive: Receive, send: Send) -> None:
+async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
     """Answer for an unknown path. One with a slash too many at its end is redirected to the path without it."""
     path, query = str(scope.get("path", "")), scope.get("query_string", b"").decode("latin-1")
-    answer: ASGIApp = problems.not_found(path)
+    response: ASGIApp = problems.not_found(path)
     if path.startswith(forwarded_requests.PREFIX) and path.endswith("/") and path.strip("/") != "v1":
-        answer = RedirectResponse(f"/{path.strip('/')}{f'?{query}' if query else ''}", status_code=308)
-    await answer(scope, receive, send)
+        response = RedirectResponse(f"/{path.strip('/')}{f'?{query}' if query else ''}", status_code=308)
+    await response(scope, receive, send)
 
 
-class RpcEndpoint(SealedEndpoint):
+class RpcEndpoint(EncryptedEndpoint):
     """The ASGI application of POST /internal/v1/rpc."""
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle(self, request: Request) -> Response:
         if FORWARDED in request.scope:
             raise NotFound("Internal calls cannot be forwarded.")
         stall_timeout_s = self._services.bounds.stall_timeout_s
-        answer = await carry_out(
+        answer = await execute_call(
             self._services, request.headers, lambda bytes_max: read_body(request, bytes_max, stall_timeout_s)
         )
         return Response(answer, media_type=MEDIA_TYPE)

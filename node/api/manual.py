@@ -31,7 +31,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGE, JOB_PAGE = DOCS / "http-api.md", DOCS / "job.md"
 BEGIN, END = "<!-- from the code -->", "<!-- end -->"
 _FIELDS = re.compile(r"<!-- fields of (\w+(?:\.\w+)*) -->.*?<!-- end -->", re.DOTALL)
-TABLED = 4
+TABLE_PARAMETERS_MIN = 4
 COUNT_MAX = 10**9
 """Higher bounds are those of ids and offsets, and not worth showing."""
 WIDTH = 140
@@ -68,12 +68,12 @@ def with_fields(page: str) -> str:
     return _FIELDS.sub(lambda match: "\n".join([match[0].split("\n")[0], *_fields(match[1]), END]), page)
 
 
-def _fields(of: str) -> Iterator[str]:
+def _fields(section: str) -> Iterator[str]:
     """Write the fields of a part, or of the `job` itself."""
-    above = "" if of == "job" else f"{of}."
-    whole = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80))))
+    prefix = "" if section == "job" else f"{section}."
+    sample_job = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80))))
     rows = [
-        option for option in OPTIONS if option.field.startswith(above) and "." not in option.field.removeprefix(above)
+        option for option in OPTIONS if option.field.startswith(prefix) and "." not in option.field.removeprefix(prefix)
     ]
     yield from ("| field | default | option | meaning |", "|---|---|---|---|")
     for field in dict.fromkeys(option.field for option in rows):
@@ -81,8 +81,8 @@ def _fields(of: str) -> Iterator[str]:
         names = ", ".join(f"`--{option.name}`" for option in same if option.name)
         value = same[0].value
         bounds = f"{value.low:,} to {value.high:,}." if value.high else ""
-        meaning = " ".join(f"{same[0].help} {same[0].more} {bounds}".split()).replace("|", r"\|")
-        yield f"| `{field.removeprefix(above)}` | {_default(same[0], whole)} | {names} | {meaning} |"
+        meaning = " ".join(f"{same[0].help} {same[0].details} {bounds}".split()).replace("|", r"\|")
+        yield f"| `{field.removeprefix(prefix)}` | {_default(same[0], sample_job)} | {names} | {meaning} |"
 
 
 def _default(option: Option, job: JobBody) -> str:
@@ -97,7 +97,7 @@ def _default(option: Option, job: JobBody) -> str:
 
 def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
     """Write a table if there are many parameters; a few are described in the text."""
-    if len(parameters) >= TABLED:
+    if len(parameters) >= TABLE_PARAMETERS_MIN:
         yield from ("| parameter | values | meaning |", "|---|---|---|")
         yield from (f"| `{each.name}` | {_values(each)} | {each.meaning} |" for each in parameters)
 

@@ -18,7 +18,7 @@ from starlette.responses import Response
 
 from node.api.framework.parameters import Parameter
 from node.api.framework.problems import MEDIA_TYPE as PROBLEM
-from node.api.framework.routes import ROUTES, Answer, Route
+from node.api.framework.routes import ROUTES, ResponseType, Route
 from node.api.schema.documents import ProblemDocument
 
 PATH = "/v1/openapi.json"
@@ -55,14 +55,14 @@ def endpoint(version: str) -> Callable[[Request], Awaitable[Response]]:
     def body() -> bytes:
         return msgspec.json.encode(describe(version))
 
-    async def answer(_request: Request) -> Response:
+    async def serve(_request: Request) -> Response:
         return Response(body(), media_type=JSON)
 
-    return answer
+    return serve
 
 
 def describe(version: str) -> dict[str, Any]:
-    kinds, examples = _Kinds(), msgspec.json.decode(EXAMPLES.read_bytes())
+    kinds, examples = _SchemaCollector(), msgspec.json.decode(EXAMPLES.read_bytes())
     paths: dict[str, dict[str, Any]] = {}
     for path, methods in ROUTES.items():
         plain = path.replace(":path}", "}")
@@ -92,12 +92,12 @@ def describe(version: str) -> dict[str, Any]:
     }
 
 
-class _Kinds:
+class _SchemaCollector:
     """The types met so far: each is only a reference in the description until all are known."""
 
     def __init__(self) -> None:
         self._kinds: list[Any] = []
-        self._places: list[dict[str, Any]] = []
+        self._placeholders: list[dict[str, Any]] = []
 
     def schema(self, kind: Any) -> dict[str, Any]:
         """Return the schema of a type; for a tuple, of one of its types; for a list, of an array."""
@@ -106,18 +106,18 @@ class _Kinds:
         if isinstance(kind, list):
             return {"type": "array", "items": self.schema(kind[0])}
         self._kinds.append(kind)
-        self._places.append({})
-        return self._places[-1]
+        self._placeholders.append({})
+        return self._placeholders[-1]
 
     def components(self) -> dict[str, Any]:
         """Fill in all schemas; return what they refer to."""
         schemas, components = msgspec.json.schema_components(self._kinds, ref_template=REFERENCE)
-        for place, schema in zip(self._places, schemas, strict=True):
-            place.update(schema)
+        for placeholder, schema in zip(self._placeholders, schemas, strict=True):
+            placeholder.update(schema)
         return {name: components[name] for name in sorted(components)}
 
 
-def _operation(request: str, route: Route, kinds: _Kinds) -> dict[str, Any]:
+def _operation(request: str, route: Route, kinds: _SchemaCollector) -> dict[str, Any]:
     _, _, path = request.partition(" ")
     text = " ".join((route.handler.__doc__ or "").split())
     document: dict[str, Any] = {
@@ -127,19 +127,19 @@ def _operation(request: str, route: Route, kinds: _Kinds) -> dict[str, Any]:
         "parameters": [*_path_parameters(path), *map(_parameter, route.parameters), *_header(request)],
         "responses": {**_responses(route, kinds), "default": {"$ref": "#/components/responses/Problem"}},
     }
-    if taken := route.takes or route.types.get("body"):
-        media = taken if isinstance(taken, str) else JSON
-        schema = {} if isinstance(taken, str) else kinds.schema(taken)
+    if body_type := route.body_type or route.types.get("body"):
+        media = body_type if isinstance(body_type, str) else JSON
+        schema = {} if isinstance(body_type, str) else kinds.schema(body_type)
         document["requestBody"] = {"required": not route.optional, "content": _content(media, schema)}
     return document
 
 
-def _responses(route: Route, kinds: _Kinds) -> dict[str, Any]:
+def _responses(route: Route, kinds: _SchemaCollector) -> dict[str, Any]:
     responses: dict[str, Any] = {}
-    for answer in route.answers or (Answer(route.types["return"], route.status),):
-        media = answer.kind if isinstance(answer.kind, str) else JSON
-        schema = {} if isinstance(answer.kind, str) else kinds.schema(answer.kind)
-        response = responses.setdefault(str(answer.status), {"description": "Success.", "content": {}})
+    for declared in route.answers or (ResponseType(route.types["return"], route.status),):
+        media = declared.kind if isinstance(declared.kind, str) else JSON
+        schema = {} if isinstance(declared.kind, str) else kinds.schema(declared.kind)
+        response = responses.setdefault(str(declared.status), {"description": "Success.", "content": {}})
         response["content"] |= _content(media, schema)
         if route.headers and "headers" not in response:
             response["headers"] = {name: {"schema": {"type": "string"}} for name in route.headers}

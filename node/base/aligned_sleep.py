@@ -11,7 +11,7 @@ import math
 import trio
 
 
-async def rest(seconds: float) -> None:
+async def aligned_sleep(seconds: float) -> None:
     """Sleep for this time or up to a second less, until a whole second on trio's clock."""
     now_s = trio.current_time()
     until_s = math.floor(now_s + seconds)

@@ -28,9 +28,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from node.base.plain_text import without_tokens
+from node.base.plain_text import redact_tokens
 
-SHOWN_MAX = 80
+SHOWN_LENGTH_MAX = 80
 """Characters of a value."""
 
 
@@ -77,11 +77,11 @@ class UnknownSite(NotFound):
     """No node keeps a site of this key."""
 
 
-class NotNow(CallerError):
+class Conflict(CallerError):
     """The thing's state does not allow it, or it belongs to somebody else."""
 
 
-class WouldWait(NotNow):
+class WouldWait(Conflict):
     """A job that could not start now, submitted by an owner who does not want it to wait."""
 
     def __init__(self, warnings: Sequence[str]) -> None:
@@ -89,11 +89,11 @@ class WouldWait(NotNow):
         self.warnings = tuple(warnings)
 
 
-class VolumeUnavailable(NotNow):
+class VolumeUnavailable(Conflict):
     """This node cannot provide a task's volume. The task waits, and the attempt does not count as a failure."""
 
 
-class MissingImage(NotNow):
+class MissingImage(Conflict):
     """The cluster lacks the image of what would run; its operators have to add it."""
 
 
@@ -101,11 +101,11 @@ class NotPermitted(CallerError):
     """The caller is known, but may not do this."""
 
 
-class KeysNotSettled(CallerError):
+class KeysNotInSync(CallerError):
     """Nodes don't have the same keys, or can't save them: the order has to wait."""
 
 
-class BadSeal(Exception):
+class DecryptionFailed(Exception):
     """What came from another node is not of this cluster."""
 
 
@@ -140,27 +140,29 @@ class TooLarge(CallerError):
 class PeerError(NodeError):
     """Another node's fault, or the network's."""
 
-    def __init__(self, node: str, why: str) -> None:
-        super().__init__(f"node {node}: {why}")
+    def __init__(self, node: str, reason: str) -> None:
+        super().__init__(f"node {node}: {reason}")
         self.node = node
-        self.why = why
+        self.why = reason
 
 
 class PeerUnreachable(PeerError):
     """No answer: the call may or may not have been carried out."""
 
 
-class HomeAway(PeerUnreachable):
+class HomeUnreachable(PeerUnreachable):
     """The only node that knows a job does not answer. `seen`: what other nodes have of the job."""
 
-    def __init__(self, node: str, job: int, why: str, seen: str = "") -> None:
-        text = f"{why}. Job {job}, if it exists, is stored only on that node and is unavailable until the node is back"
-        super().__init__(node, f"{text} ({seen})" if seen else text)
-        self._asked = node, job, why
+    def __init__(self, node: str, job: int, reason: str, task_summary: str = "") -> None:
+        text = (
+            f"{reason}. Job {job}, if it exists, is stored only on that node and is unavailable until the node is back"
+        )
+        super().__init__(node, f"{text} ({task_summary})" if task_summary else text)
+        self._arguments = node, job, reason
 
-    def with_more(self, seen: str) -> HomeAway:
+    def with_task_summary(self, task_summary: str) -> HomeUnreachable:
         """Return the error, with what other nodes know of the job; "" if they know nothing."""
-        return HomeAway(*self._asked, seen or "none of its tasks is running on another node")
+        return HomeUnreachable(*self._arguments, task_summary or "none of its tasks is running on another node")
 
 
 class PeerRefused(PeerError):
@@ -171,7 +173,7 @@ class Busy(NodeError):
     """A bound of this node is reached for now; trying again later is right."""
 
 
-class LedgerAway(NodeError):
+class LedgerUnreachable(NodeError):
     """This node's ledger is out of reach: nothing was changed, unless the text says otherwise."""
 
 
@@ -186,12 +188,12 @@ class ClientError(NodeError):
 class AgentUnreachable(ClientError):
     """No agent answers at this address."""
 
-    def __init__(self, url: str, why: str) -> None:
-        super().__init__(f"Cannot reach an agent at {url}: {why.removesuffix('.')}.")
+    def __init__(self, url: str, reason: str) -> None:
+        super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.")
         self.url = url
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether an agent is there: it took the connection, and then gave no answer."""
         return not isinstance(self, NoAgent)
 
@@ -219,8 +221,8 @@ def shorten(value: object, *, quoted: bool = False) -> str:
 
     `quoted`: the text is already as it should be shown.
     """
-    text = without_tokens(str(value) if quoted else repr(value))
-    if len(text) <= SHOWN_MAX:
+    text = redact_tokens(str(value) if quoted else repr(value))
+    if len(text) <= SHOWN_LENGTH_MAX:
         return text
-    head = (SHOWN_MAX - 3) // 2
-    return f"{text[:head]}...{text[head + 3 - SHOWN_MAX :]}"
+    head = (SHOWN_LENGTH_MAX - 3) // 2
+    return f"{text[:head]}...{text[head + 3 - SHOWN_LENGTH_MAX :]}"

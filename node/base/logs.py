@@ -14,7 +14,7 @@ import sys
 import time
 from typing import Any, TextIO
 
-from node.base.plain_text import without_controls, without_tokens
+from node.base.plain_text import redact_tokens, without_controls
 
 VALUE_LENGTH_MAX = 2_000
 
@@ -60,14 +60,14 @@ def get(name: str) -> Log:
 def configure(level: str = "info", style: str = "text", node: str = "", stream: TextIO | None = None) -> None:
     """Send everything of `level` and above to stderr, our own and the libraries' alike (those from warning on)."""
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(JsonLines(node) if style == "json" else HumanLines())
+    handler.setFormatter(JsonFormatter(node) if style == "json" else TextFormatter())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)
     logging.getLogger("fofoca").setLevel(level.upper())
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """One JSON object a line: time (UTC), level, log, node, message, then the event's fields."""
 
     def __init__(self, node: str) -> None:
@@ -79,23 +79,26 @@ class JsonLines(logging.Formatter):
         event: dict[str, Any] = {"time": _timestamp(record), "level": record.levelname.lower(), "log": _name(record)}
         if self._node:
             event["node"] = self._node
-        event["message"] = _cut(record.getMessage())
-        event.update({key: _plain(value) for key, value in getattr(record, _FIELDS, {}).items()})
+        event["message"] = _redact_and_truncate(record.getMessage())
+        event.update({key: _json_value(value) for key, value in getattr(record, _FIELDS, {}).items()})
         if record.exc_info:
-            event["traceback"] = without_tokens(self.formatException(record.exc_info))
+            event["traceback"] = redact_tokens(self.formatException(record.exc_info))
         return json.dumps(event, separators=(",", ":"))
 
 
-class HumanLines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """Time, level and message, then fields as `key=value`; a traceback follows indented."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line (more only for tracebacks), without its end."""
-        fields = "".join(f" {key}={_word(value)}" for key, value in getattr(record, _FIELDS, {}).items())
+        fields = "".join(f" {key}={_text_value(value)}" for key, value in getattr(record, _FIELDS, {}).items())
         clock = time.strftime("%H:%M:%S", time.localtime(record.created)) + f".{int(record.msecs):03d}"
-        line = f"{clock} {record.levelname[0]} {_name(record)}: {_printable(_cut(record.getMessage()))}{fields}"
+        line = (
+            f"{clock} {record.levelname[0]} {_name(record)}: "
+            f"{_printable(_redact_and_truncate(record.getMessage()))}{fields}"
+        )
         if record.exc_info:
-            traceback = without_controls(without_tokens(self.formatException(record.exc_info)))
+            traceback = without_controls(redact_tokens(self.formatException(record.exc_info)))
             line += "\n    " + traceback.replace("\n", "\n    ")
         return line
 
@@ -108,20 +111,20 @@ def _timestamp(record: logging.LogRecord) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created)) + f".{int(record.msecs):03d}Z"
 
 
-def _cut(text: str) -> str:
-    text = without_tokens(text)
+def _redact_and_truncate(text: str) -> str:
+    text = redact_tokens(text)
     return text if len(text) <= VALUE_LENGTH_MAX else text[:VALUE_LENGTH_MAX] + "..."
 
 
-def _plain(value: Any) -> Any:
+def _json_value(value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float):
         return value
-    return _cut(str(value))
+    return _redact_and_truncate(str(value))
 
 
-def _word(value: Any) -> str:
-    text = _printable(_cut(str(value)))
-    return text if text and not any(letter in text for letter in ' "=') else json.dumps(text, ensure_ascii=False)
+def _text_value(value: Any) -> str:
+    text = _printable(_redact_and_truncate(str(value)))
+    return text if text and not any(char in text for char in ' "=') else json.dumps(text, ensure_ascii=False)
 
 
 def _printable(text: str) -> str:

@@ -6,21 +6,21 @@ import re
 
 TOKEN_PREFIX = "fof1"  # noqa: S105 (what every token begins with, and so no secret)
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}\.[\w.=+/%-]*")
-HIDDEN = "(redacted token)"
+REDACTED = "(redacted token)"
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """C0 and C1 controls except tab and newline, line and paragraph separators, and bidirectional controls."""
 
 
-def without_tokens(text: str) -> str:
+def redact_tokens(text: str) -> str:
     """Return a text with users' tokens removed, so that it may be shown and logged."""
-    return _TOKEN.sub(HIDDEN, text) if TOKEN_PREFIX in text else text
+    return _TOKEN.sub(REDACTED, text) if TOKEN_PREFIX in text else text
 
 
 def printable(text: str) -> str:
     """Return a text with what can't be printed spelt out, as `\\n` or `\\x1b`."""
     if text.isprintable():
         return text
-    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def without_controls(text: str) -> str:

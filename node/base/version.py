@@ -14,36 +14,36 @@ from contextlib import suppress
 RELEASE = "0.1.0"
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 HASH_DIGITS = 8
-_KEPT = os.path.join("node", "__pycache__", "version")
+_CACHE_FILE = os.path.join("node", "__pycache__", "version")
 _REFLOG_TAIL_BYTES = 4096
 
 
-def version(root: str = ROOT, places: Sequence[str] | None = None) -> str:
+def version(root: str = ROOT, search_path: Sequence[str] | None = None) -> str:
     """Return it. `root`: the folder of the packages that run; `places`: where modules are looked for."""
     if os.path.exists(os.path.join(root, ".git")):
-        return _kept(root) or _asked(root)
-    return _installed(sys.path if places is None else places) or RELEASE
+        return _cached_version(root) or _version_from_git(root)
+    return _installed_version(sys.path if search_path is None else search_path) or RELEASE
 
 
-def built(root: str = ROOT) -> str:
+def build_version(root: str = ROOT) -> str:
     """Return the version of a build of this folder, with the time of the newest change that is not committed."""
     if os.path.exists(os.path.join(root, ".git")):
         changed = [os.path.join(root, name) for name in _git(root, "diff", "--name-only", "HEAD").splitlines()]
         times = [int(os.path.getmtime(path)) for path in changed if os.path.exists(path)]
-        return _asked(root) + (f".{max(times, default=0)}" if changed else "")
+        return _version_from_git(root) + (f".{max(times, default=0)}" if changed else "")
     with suppress(OSError), open(os.path.join(root, "PKG-INFO"), encoding="utf-8") as file:  # a source distribution
         return next((line.split()[1] for line in file if line.startswith("Version: ")), RELEASE)
     return RELEASE
 
 
-def _installed(places: Sequence[str]) -> str:
+def _installed_version(search_path: Sequence[str]) -> str:
     """Return the version of the first distribution on the path, "" where there is none.
 
     An installer's folder names it; `importlib.metadata` reads the same, and takes longer to import than most commands.
     """
-    for place in places:
+    for directory in search_path:
         try:
-            names = os.listdir(place or os.curdir)
+            names = os.listdir(directory or os.curdir)
         except OSError:
             continue
         for name in names:
@@ -52,7 +52,7 @@ def _installed(places: Sequence[str]) -> str:
     return ""
 
 
-def _asked(root: str) -> str:
+def _version_from_git(root: str) -> str:
     """Count the commits, and cache the answer. A shallow clone can't count them: its 0 is below all others."""
     commits = _git(root, "rev-list", "HEAD").split()
     if not commits:
@@ -60,42 +60,44 @@ def _asked(root: str) -> str:
     commit = commits[0][:HASH_DIGITS]
     if _git(root, "rev-parse", "--is-shallow-repository") == "true":
         return f"{RELEASE}+0.g{commit}"
-    answer = f"{RELEASE}+{len(commits)}.g{commit}"
-    with suppress(OSError), open(os.path.join(root, _KEPT), "w", encoding="ascii") as file:
-        file.write(f"{answer}\n")
-    return answer
+    result = f"{RELEASE}+{len(commits)}.g{commit}"
+    with suppress(OSError), open(os.path.join(root, _CACHE_FILE), "w", encoding="ascii") as file:
+        file.write(f"{result}\n")
+    return result
 
 
-def _kept(root: str) -> str:
+def _cached_version(root: str) -> str:
     """Return the cached answer for the commit that is checked out, "" if there is none."""
     try:
-        with open(os.path.join(root, _KEPT), encoding="ascii") as file:
-            answer = file.read()
-        release, _, commit = answer.rstrip("\n").rpartition(".g")
-        known = answer.endswith("\n") and release.startswith(f"{RELEASE}+") and _checked_out(root).startswith(commit)
+        with open(os.path.join(root, _CACHE_FILE), encoding="ascii") as file:
+            result = file.read()
+        release, _, commit = result.rstrip("\n").rpartition(".g")
+        is_current = (
+            result.endswith("\n") and release.startswith(f"{RELEASE}+") and _head_commit(root).startswith(commit)
+        )
     except (OSError, ValueError):
         return ""
-    return answer.rstrip("\n") if known else ""
+    return result.rstrip("\n") if is_current else ""
 
 
-def _checked_out(root: str) -> str:
+def _head_commit(root: str) -> str:
     """Return the commit's hash by the newest line of HEAD's log, "" where git keeps none. OSError."""
-    folder = os.path.join(root, ".git")
-    if os.path.isfile(folder):  # a further worktree
-        with open(folder, encoding="utf-8") as file:
-            folder = os.path.join(root, file.read().removeprefix("gitdir: ").rstrip("\n"))
-    with open(os.path.join(folder, "logs", "HEAD"), "rb") as log:
+    git_directory = os.path.join(root, ".git")
+    if os.path.isfile(git_directory):  # a further worktree
+        with open(git_directory, encoding="utf-8") as file:
+            git_directory = os.path.join(root, file.read().removeprefix("gitdir: ").rstrip("\n"))
+    with open(os.path.join(git_directory, "logs", "HEAD"), "rb") as log:
         log.seek(max(0, log.seek(0, os.SEEK_END) - _REFLOG_TAIL_BYTES))
         _, _, line = log.read().rstrip(b"\n").rpartition(b"\n")
     return line.split(b" ", 2)[1].decode("ascii") if line.count(b" ") > 1 else ""
 
 
-def _git(root: str, *words: str) -> str:
+def _git(root: str, *arguments: str) -> str:
     """Return the output of a git command; "" if it fails. The checkout may belong to another user."""
     import subprocess
 
     try:
-        command = ["git", "-C", root, "-c", "safe.directory=*", *words]
+        command = ["git", "-C", root, "-c", "safe.directory=*", *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stdout.strip()
     except (OSError, subprocess.SubprocessError):
         return ""

@@ -20,14 +20,14 @@ from typing import NoReturn
 
 
 def main() -> NoReturn:
-    from node.cli.quick import quick_form
+    from node.cli.quick import find_quick_command
 
-    words = sys.argv[1:]
-    quick = None if "_FOFOCA_COMPLETE" in os.environ else quick_form(words)
+    args = sys.argv[1:]
+    quick = None if "_FOFOCA_COMPLETE" in os.environ else find_quick_command(args)
     if quick is not None:
         from node.cli import error_handling
 
-        error_handling.run(words, quick)
+        error_handling.run(args, quick)
     from node.cli.program import run
 
     run()

@@ -13,7 +13,7 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
 from node.cli.exit_codes import CommandError
-from scheduler.model.options import option_of
+from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class JobId(click.ParamType[int]):
         return int(text)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return names.completed(names.jobs, incomplete)
+        return names.complete(names.jobs, incomplete)
 
 
 JOB_ID = JobId()
@@ -61,13 +61,13 @@ class JobTasksType(click.ParamType[JobTasks]):
         try:
             job, tasks = parse_job(text)
         except InvalidValue:
-            named = f" To find jobs by name, run `fofoca jobs --name {text}`." if text.isidentifier() else ""
+            name_hint = f" To find jobs by name, run `fofoca jobs --name {text}`." if text.isidentifier() else ""
             expected = "Use a whole number such as 12001, or select tasks as in 12001.0-24."
-            raise click.UsageError(f"{text!r} is not a valid job ID. {expected}{named}", ctx) from None
+            raise click.UsageError(f"{text!r} is not a valid job ID. {expected}{name_hint}", ctx) from None
         return JobTasks(JOB_ID.convert(job, param, ctx), tasks)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return names.completed(names.jobs, incomplete)
+        return names.complete(names.jobs, incomplete)
 
 
 JOB_TASKS = JobTasksType()
@@ -93,11 +93,11 @@ def parse_task(text: str) -> tuple[int, int]:
     return int(match[1]), int(match[2] or 0)
 
 
-def with_option_names(problem: ApiProblem, known: set[str]) -> str:
+def with_option_names(problem: ApiProblem, known_options: set[str]) -> str:
     """Return a problem's text with the name of the option in place of the field, if it is among `known`."""
     text, field = str(problem), problem.document.get("field")
     if not isinstance(field, str):
         return text
     field = field.partition(" ")[0]  # which of several it is stands behind, such as a file's name
-    option = option_of(field) or field.rpartition(".")[2].replace("_", "-")
-    return f"--{option}" + text.removeprefix(field) if option in known and text.startswith(field) else text
+    option = option_for_field(field) or field.rpartition(".")[2].replace("_", "-")
+    return f"--{option}" + text.removeprefix(field) if option in known_options and text.startswith(field) else text

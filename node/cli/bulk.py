@@ -12,29 +12,29 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli.exit_codes import TASK_FAILED
 
-UNKNOWN_CALLER, CONFLICT = 401, 409
+UNAUTHORIZED, CONFLICT = 401, 409
 T = TypeVar("T")
 
 
-def for_each(things: Iterable[T], act: Callable[[T], object]) -> None:
+def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
     """Call `act` on each thing. It may return False if it has reported that there was nothing to do.
 
     The exit code is that of the first problem, or 1 if the only problems were things in the wrong state.
     """
-    first: ApiProblem | None = None
+    first_problem: ApiProblem | None = None
     failed = False
-    for thing in things:
+    for target in targets:
         try:
-            failed = act(thing) is False or failed
+            failed = action(target) is False or failed
         except ApiProblem as problem:
-            if problem.status == UNKNOWN_CALLER:
+            if problem.status == UNAUTHORIZED:
                 raise
-            if first is None and problem.status != CONFLICT:
-                first = problem
+            if first_problem is None and problem.status != CONFLICT:
+                first_problem = problem
             else:
                 print(f"fofoca: {printable(str(problem))}", file=sys.stderr)
             failed = True
-    if first is not None:
-        raise first
+    if first_problem is not None:
+        raise first_problem
     if failed:
         raise click.exceptions.Exit(TASK_FAILED)

@@ -35,7 +35,7 @@ class _WholeWords(ShellComplete):
 class _Bash(_WholeWords, BashComplete):
     def get_completion_args(self) -> tuple[list[str], str]:
         words, at = split_arg_string(os.environ["COMP_WORDS"]), int(os.environ["COMP_CWORD"])
-        typed = joined(words[1 : at + 1])
+        typed = rejoin_words(words[1 : at + 1])
         if at >= len(words):
             return typed, ""
         self.whole = typed[-1] == words[at]  # where COMP_WORDBREAKS lacks the sign
@@ -50,7 +50,7 @@ class _Fish(_WholeWords, FishComplete):
     pass
 
 
-def joined(words: Iterable[str]) -> list[str]:
+def rejoin_words(words: Iterable[str]) -> list[str]:
     """Join the words that bash has split at "=". What looks like an option begins a new word."""
     whole: list[str] = []
     for word in words:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 LOCAL_SOCKET = "unix:///var/lib/fofoca/run/api.sock"
 USERS_SOCKET = "unix:///run/fofoca/api.sock"
 LOCAL_URL = "http://127.0.0.1:8642"
-NO_CLUSTER = "Set FOFOCA_API to the address of a node, or start a local test cluster with `fofoca lab up`."
+NO_CLUSTER_HINT = "Set FOFOCA_API to the address of a node, or start a local test cluster with `fofoca lab up`."
 IN_LAB = "FOFOCA_LAB_NODE"  # set by `lab exec`: the caller is inside the lab's network
 LAB_USERS = "FOFOCA_LAB_USERS"  # likewise: whose lab it is, and the node's socket for everybody else
 
@@ -40,7 +40,7 @@ class Preferences(NamedTuple):
     ca_file: str = ""
 
 
-def asks_node(function: Function) -> Function:
+def connection_options(function: Function) -> Function:
     """The options of every command that talks to an agent. Their values are for `agents` alone."""
     import click
 
@@ -49,17 +49,17 @@ def asks_node(function: Function) -> Function:
         ("--ca-file", "FILE", click.Path(), "CA certificates for HTTPS, in PEM format."),
     )
     for name, metavar, kind, text in reversed(options):
-        option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_keep)
+        option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_store_option)
         function = option(function)
     return function
 
 
-def _keep(context: click.Context, option: click.Parameter, value: str | None) -> None:
+def _store_option(context: click.Context, option: click.Parameter, value: str | None) -> None:
     if value:
         context.meta[option.opts[0]] = value
 
 
-def _said(option: str) -> str:
+def _option_value(option: str) -> str:
     """Return what the command line says. The few commands that run without click have no options."""
     click = sys.modules.get("click")
     context = click.get_current_context(silent=True) if click is not None else None
@@ -68,12 +68,12 @@ def _said(option: str) -> str:
 
 def ca_file() -> str | None:
     """Return the file of the trusted authorities; None: those that this host trusts."""
-    return _said("--ca-file") or os.environ.get("FOFOCA_CA_FILE") or preferences().ca_file or None
+    return _option_value("--ca-file") or os.environ.get("FOFOCA_CA_FILE") or preferences().ca_file or None
 
 
 def agents() -> Agents:
     """The agents to ask, best first."""
-    node_api = _said("--node-api")
+    node_api = _option_value("--node-api")
     explicit = node_api or os.environ.get("FOFOCA_API") or ""
     token = os.environ.get("FOFOCA_TOKEN") or ""
     lab = _lab()
@@ -81,14 +81,14 @@ def agents() -> Agents:
     if socket and not node_api and owner != str(os.geteuid()):
         return Agents([parse_address(socket)], None)
     if explicit:
-        place = parse_address(explicit)
+        address = parse_address(explicit)
         url = url_of(explicit)
         node = next((node for node in lab.nodes if url in (node.api_url, node.outer_api_url)), None) if lab else None
         if lab and node:
             token = token or lab.token
             inside = os.environ.get(IN_LAB)
-            place = parse_address(node.api_url) if inside else AgentAddress(label=url, socket_path=node.api_socket)
-        return Agents([place], token or preferences().token or None, ca_file() if place.tls else None)
+            address = parse_address(node.api_url) if inside else AgentAddress(label=url, socket_path=node.api_socket)
+        return Agents([address], token or preferences().token or None, ca_file() if address.tls else None)
     if lab:
         from node.lab.state import is_on
 
@@ -96,17 +96,17 @@ def agents() -> Agents:
         if not sockets:
             raise CommandError("All nodes of the lab are stopped. Start one with `fofoca lab start NODE`.")
         return Agents(sockets, token or lab.token)
-    wishes = preferences()
-    usual = [LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL]
-    places = [parse_address(place) for place in ([wishes.api] if wishes.api else usual)]
-    trust = ca_file() if places[0].tls else None
-    return Agents(places, token or wishes.token or None, trust, "" if wishes.api else NO_CLUSTER)
+    user_config = preferences()
+    default_addresses = [LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL]
+    addresses = [parse_address(address) for address in ([user_config.api] if user_config.api else default_addresses)]
+    trust = ca_file() if addresses[0].tls else None
+    return Agents(addresses, token or user_config.token or None, trust, "" if user_config.api else NO_CLUSTER_HINT)
 
 
 def lab_image() -> str:
     """Return what jobs run in that name no image, "" outside of a lab of containers: that has one image of its own."""
-    elsewhere = _said("--node-api") or os.environ.get("FOFOCA_API")
-    lab = None if elsewhere else _lab()
+    explicit_address = _option_value("--node-api") or os.environ.get("FOFOCA_API")
+    lab = None if explicit_address else _lab()
     return "busybox" if lab is not None and lab.runtime == "lxc" else ""
 
 

@@ -9,33 +9,33 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from node.base.client.json_body import is_text, readable
+from node.base.client.json_body import escape_invalid_bytes, is_utf8
 from node.base.errors import AgentUnreachable, ApiProblem, NodeError
-from node.base.plain_text import printable, without_tokens
-from node.base.terminal.encoding import print_any_text
+from node.base.plain_text import printable, redact_tokens
+from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
 from node.cli import exit_codes
 from node.cli.exit_codes import CommandError
 
 Command = Callable[[list[str]], int]
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 """Errors of writing to a full disk or a file that may not grow."""
 
 
-def run(words: list[str], command: Command) -> NoReturn:
+def run(args: list[str], command: Command) -> NoReturn:
     _open_closed_streams()
-    print_any_text()
+    configure_stdout_encoding()
     try:
         with EscapedOutput():
-            code = _guarded(words, command)
+            code = _run_reporting_errors(args, command)
         sys.stdout.flush()
     except OSError as error:
         # The interpreter's flush at exit must not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         if isinstance(error, BrokenPipeError):  # the reader has gone
             sys.exit(exit_codes.PIPE_CLOSED)
-        code = say(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
+        code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
     sys.exit(code)
 
 
@@ -47,45 +47,45 @@ def _open_closed_streams() -> None:
             setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  for good
 
 
-def _guarded(words: list[str], command: Command) -> int:
+def _run_reporting_errors(args: list[str], command: Command) -> int:
     if os.environ.get("FOFOCA_DEBUG"):
-        return command(words)
+        return command(args)
     try:
-        return command(words)
+        return command(args)
     except (BrokenPipeError, SystemExit):
         raise
     except KeyboardInterrupt:
-        return say("interrupted", exit_codes.INTERRUPTED)
+        return report_error("interrupted", exit_codes.INTERRUPTED)
     except CommandError as error:
-        return say(str(error), error.code, error.details)
+        return report_error(str(error), error.code, error.details)
     except NodeError as error:
-        silent = isinstance(error, AgentUnreachable) and error.is_silent
-        away = silent or (isinstance(error, ApiProblem) and error.type == UNREACHABLE)
-        code = exit_codes.AWAY if away else getattr(error, "exit_code", exit_codes.BAD_INPUT)
-        return say(str(error), code, getattr(error, "details", ()))
+        no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
+        unreachable = no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE)
+        code = exit_codes.TEMPORARY_FAILURE if unreachable else getattr(error, "exit_code", exit_codes.BAD_INPUT)
+        return report_error(str(error), code, getattr(error, "details", ()))
     except UnicodeEncodeError as error:
-        if (word := next((each for each in words if not is_text(each)), None)) is None:
-            return _bug(error)
-        return say(f"The argument {readable(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
+        if (word := next((each for each in args if not is_utf8(each)), None)) is None:
+            return _report_bug(error)
+        return report_error(f"The argument {escape_invalid_bytes(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
     except OSError as error:
-        if error.filename is None and error.errno in NO_ROOM:
+        if error.filename is None and error.errno in DISK_FULL_ERRNOS:
             raise
-        return _bug(error)
+        return _report_bug(error)
     except Exception as error:  # noqa: BLE001 - the last frame: a bug becomes one line too
         simulation = sys.modules.get("sim.errors")  # few commands load it
-        told = simulation is not None and isinstance(error, simulation.SimulationError)
-        return say(str(error), exit_codes.BAD_INPUT) if told else _bug(error)
+        is_simulation_error = simulation is not None and isinstance(error, simulation.SimulationError)
+        return report_error(str(error), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
 
 
-def _bug(error: Exception) -> int:
+def _report_bug(error: Exception) -> int:
     text = " ".join(f"{type(error).__name__}: {error}".split())
-    return say(f"Unexpected error: {text} (set FOFOCA_DEBUG=1 for a traceback).", exit_codes.BUG)
+    return report_error(f"Unexpected error: {text} (set FOFOCA_DEBUG=1 for a traceback).", exit_codes.BUG)
 
 
-def say(message: str, code: int, details: Sequence[str] = ()) -> int:
+def report_error(message: str, code: int, details: Sequence[str] = ()) -> int:
     """Print an error after all other output; return the exit code."""
     with contextlib.suppress(OSError):
         sys.stdout.flush()
-    lines = [without_tokens(" ".join(message.split())), *details]
+    lines = [redact_tokens(" ".join(message.split())), *details]
     print("fofoca: " + "\n  ".join(map(printable, lines)), file=sys.stderr)
     return code

@@ -11,27 +11,27 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from node.base.client.api_client import Agents, Answer
+from node.base.client.api_client import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 
-PIECE_BYTES = 512 * 1024
+CHUNK_BYTES = 512 * 1024
 WAIT_S = 20.0
 RETRY_S, RETRY_S_MAX = 0.2, 2.0
-PATIENCE_S = 30
-AWAY = (502, 503)
+RETRY_TIMEOUT_S = 30
+UNREACHABLE_STATUSES = (502, 503)
 """Statuses that mean that an agent, or the one behind it, does not answer now."""
 
 
 class ExecSession:
     """A session, open from the start; `close` it on every way out."""
 
-    def __init__(self, agents: Agents, job: int, order: dict[str, Any]) -> None:
+    def __init__(self, agents: Agents, job: int, request: dict[str, Any]) -> None:
         """`order`: the body of POST /v1/jobs/ID/exec; as long as the session waits for us we wait for its agents."""
         self._agents = agents
-        self._patience_s: float = order.get("idle_s", PATIENCE_S)
-        answer = agents.post(f"/v1/jobs/{job}/exec", order).json()
-        self._path = f"/v1/sessions/{answer['session']}"
-        self._failed: Exception | None = None
+        self._retry_timeout_s: float = request.get("idle_s", RETRY_TIMEOUT_S)
+        response = agents.post(f"/v1/jobs/{job}/exec", request).json()
+        self._path = f"/v1/sessions/{response['session']}"
+        self._input_error: Exception | None = None
         self._closed = False
 
     def feed(self, read: Callable[[int], bytes]) -> threading.Thread:
@@ -43,51 +43,51 @@ class ExecSession:
     def _feed(self, read: Callable[[int], bytes]) -> None:
         offset = 0
         try:
-            while piece := read(PIECE_BYTES):
-                self._send(piece, offset=offset)
-                offset += len(piece)
+            while chunk := read(CHUNK_BYTES):
+                self._send(chunk, offset=offset)
+                offset += len(chunk)
             self.end_input(offset)
         except ApiProblem as error:
             if error.status != 404:  # the command has ended meanwhile: its exit says enough
-                self._failed = error
+                self._input_error = error
         except (OSError, ClientError) as error:
-            self._failed = error
+            self._input_error = error
 
     def end_input(self, offset: int = 0) -> None:
         self._send(b"", offset=offset, ended=1)
 
-    def _send(self, piece: bytes, **query: int) -> None:
-        self._patiently(lambda: self._agents.post_bytes(f"{self._path}/input", piece, **query))
+    def _send(self, chunk: bytes, **query: int) -> None:
+        self._with_retries(lambda: self._agents.post_bytes(f"{self._path}/input", chunk, **query))
 
     def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
         """Yield (stdout, stderr, exit code) piece by piece; only the last one has an exit code."""
         stdout = stderr = 0
         while True:
-            answer = self._next(stdout, stderr)
-            size = int(answer.headers["x-stdout-bytes"])
-            out, err = answer.body[:size], answer.body[size:]
+            response = self._fetch_output(stdout, stderr)
+            size = int(response.headers["x-stdout-bytes"])
+            out, err = response.body[:size], response.body[size:]
             stdout, stderr = stdout + len(out), stderr + len(err)
-            code = answer.headers.get("x-exit-code")
+            code = response.headers.get("x-exit-code")
             if code is not None:
                 self.close()
             yield out, err, int(code) if code is not None else None
             if code is not None:
                 return
-            if self._failed is not None:
-                raise self._failed
+            if self._input_error is not None:
+                raise self._input_error
 
-    def _next(self, stdout: int, stderr: int) -> Answer:
+    def _fetch_output(self, stdout: int, stderr: int) -> ApiResponse:
         path = f"{self._path}/output"
-        return self._patiently(lambda: self._agents.get(path, stdout=stdout, stderr=stderr, wait_s=WAIT_S))
+        return self._with_retries(lambda: self._agents.get(path, stdout=stdout, stderr=stderr, wait_s=WAIT_S))
 
-    def _patiently(self, ask: Callable[[], Answer]) -> Answer:
-        until_s, pause_s = time.monotonic() + WAIT_S + self._patience_s, RETRY_S
+    def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:
+        deadline_s, pause_s = time.monotonic() + WAIT_S + self._retry_timeout_s, RETRY_S
         while True:
             try:
-                return ask()
+                return send_request()
             except (AgentUnreachable, ApiProblem) as error:
-                away = isinstance(error, AgentUnreachable) or error.status in AWAY
-                if not away or time.monotonic() > until_s:
+                unreachable = isinstance(error, AgentUnreachable) or error.status in UNREACHABLE_STATUSES
+                if not unreachable or time.monotonic() > deadline_s:
                     raise
             time.sleep(pause_s)
             pause_s = min(RETRY_S_MAX, pause_s * 1.5)
@@ -95,7 +95,7 @@ class ExecSession:
     def control(self, **changes: Any) -> None:
         """Resize the terminal or send a signal. It is no error if the command has ended."""
         with contextlib.suppress(ClientError):
-            self._patiently(lambda: self._agents.post(self._path, changes))
+            self._with_retries(lambda: self._agents.post(self._path, changes))
 
     def close(self) -> None:
         if not self._closed:

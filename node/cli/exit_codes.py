@@ -10,7 +10,9 @@ BAD_INPUT = 2  # unknown id, image or option, a value without sense, no agent re
 IDENTITY_TAKEN = 3  # `agent`: a living node has this one's name or data directory; starting again won't help
 BUG = 70
 INCOMPLETE = 74  # output is missing here, or can't be written; sysexits.h has it for input/output errors
-AWAY = 75  # the node that knows, or was asked, does not answer: unlike an unknown id, ask again; EX_TEMPFAIL
+TEMPORARY_FAILURE = (
+    75  # the node that knows, or was asked, does not answer: unlike an unknown id, ask again; EX_TEMPFAIL
+)
 TIMED_OUT = 124  # as timeout(1) has it
 INTERRUPTED = 130
 PIPE_CLOSED = 141

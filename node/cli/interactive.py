@@ -15,11 +15,11 @@ from typing import Any
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.cli.commands.exec import attach
-from node.cli.commands.wait import may_pass
+from node.cli.commands.wait import is_retryable
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import TASK_FAILED, CommandError
 
-HOLDER = """\
+PLACEHOLDER_SCRIPT = """\
 n=0
 until [ -s /tmp/.session ]; do n=$((n+1)); [ $n -lt 300 ] || exit 1; sleep 0.2; done
 read -r pid </tmp/.session
@@ -27,21 +27,21 @@ while kill -0 "$pid" 2>/dev/null; do sleep 0.2; done
 read -r code </tmp/.session.code || code=1
 exit "$code"
 """
-SESSION = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.session.code; exit $code'
-LOOK_S = 0.1
+SESSION_SCRIPT = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.session.code; exit $code'
+POLL_INTERVAL_S = 0.1
 END_WAIT_S = 10
-KEPT_S = 120
+IDLE_TIMEOUT_S = 120
 """How long the command runs on when its client is silent."""
 
 
-def check(given: dict[str, Any], command: Sequence[str]) -> None:
+def check(options: dict[str, Any], command: Sequence[str]) -> None:
     """Refuse jobs that can't have a terminal or standard input. Raises CommandError."""
     if not command:
         raise CommandError("No command to run. Add the command after --, for example `-- sh`.")
-    if given["args"]:
+    if options["args"]:
         raise CommandError("Cannot use --args with a terminal or standard input. Specify the full command instead.")
     for name, option in (("array", "--array"), ("nodes", "--nodes")):
-        if given[name]:
+        if options[name]:
             raise CommandError(
                 f"Cannot use {option} with a terminal or standard input: an interactive job has only one task."
             )
@@ -50,11 +50,11 @@ def check(given: dict[str, Any], command: Sequence[str]) -> None:
 def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, tty: bool) -> int:
     """Run the command in a job whose own is HOLDER; return its exit code. The job ends on every way out."""
     try:
-        wait_until_it_runs(agents, job)
+        wait_until_running(agents, job)
         size = shutil.get_terminal_size()
-        order = {"argv": ["sh", "-c", SESSION, "sh", *command], "tty": tty, "idle_s": KEPT_S,
+        request = {"argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command], "tty": tty, "idle_s": IDLE_TIMEOUT_S,
                  "rows": size.lines, "columns": size.columns}  # fmt: skip
-        code = attach(ExecSession(agents, job, order), interactive=interactive, tty=tty)
+        code = attach(ExecSession(agents, job, request), interactive=interactive, tty=tty)
         agents.get(f"/v1/jobs/{job}", wait_s=END_WAIT_S)
     except BaseException:
         with suppress(ClientError):
@@ -63,19 +63,19 @@ def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, 
     return code
 
 
-def wait_until_it_runs(agents: Agents, job: int) -> None:
-    answered_s = time.monotonic()
+def wait_until_running(agents: Agents, job: int) -> None:
+    last_response_s = time.monotonic()
     while True:
         try:
             status = agents.get(f"/v1/jobs/{job}").json()
-            answered_s = time.monotonic()
+            last_response_s = time.monotonic()
         except (AgentUnreachable, ApiProblem) as error:
-            if not may_pass(error, answered_s):
+            if not is_retryable(error, last_response_s):
                 raise
         else:
             if status["state"] == "running":
                 return
             if status["state"] != "pending":
-                why = status["tasks"][0]["reason"] if status["tasks"] else status["state"]
-                raise CommandError(f"Job {job} did not start: {why.rstrip('.')}.", TASK_FAILED)
-        time.sleep(LOOK_S)
+                reason = status["tasks"][0]["reason"] if status["tasks"] else status["state"]
+                raise CommandError(f"Job {job} did not start: {reason.rstrip('.')}.", TASK_FAILED)
+        time.sleep(POLL_INTERVAL_S)

@@ -17,40 +17,40 @@ from node.cli.arguments import with_option_names
 from node.cli.exit_codes import CommandError
 from node.cli.options import environment, script
 from node.cli.options.forms import SELF, read
-from node.cli.options.job import DASHES, parameter, typed
-from node.cli.umask import own_umask
-from scheduler.model.options import OPTIONS, TOGETHER, Option
+from node.cli.options.job import DASHES, command_line_rows, parameter
+from node.cli.umask import current_umask
+from scheduler.model.options import OPTIONS, SAME_OPTION, Option
 
 ENVIRONMENT = "environment"
 """The form of environment variables, which several options set together."""
-SEVERAL = frozenset(row.name for row in OPTIONS if row.value == TOGETHER)
+MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME_OPTION)
 """Options that set several fields."""
 
 
-def ask(command: tuple[str, ...], given: dict[str, Any], **query: int) -> Any:
+def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) -> Any:
     """Submit a job. An error about a field names the option that the user typed."""
-    body = submission(command, given)
-    with naming_options():
-        return connect.agents().post("/v1/jobs", body, **query, strict=1 if given["strict"] else None).json()
+    body = build_submission(command, options)
+    with errors_with_option_names():
+        return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
 
 
-def submission(command: tuple[str, ...], given: dict[str, Any]) -> dict[str, Any]:
+def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the body of a command, or of a script that it names."""
     context = click.get_current_context()
-    file = None if context.meta.get(DASHES, True) or given["args"] else script.file_of(command)
-    if not command and not given["image"]:
+    file = None if context.meta.get(DASHES, True) or options["args"] else script.find_script(command)
+    if not command and not options["image"]:
         raise click.UsageError(
             "No command to run. Add the command after --, or use an --image that has a default command.", context
         )
-    body = body_of(command, given) if file is None else _with_script(file, command[1:], given)
-    refuse_empty(context, given)
+    body = body_of(command, options) if file is None else _with_script(file, command[1:], options)
+    reject_empty_values(context, options)
     if file is None and not body.get("image") and (image := connect.lab_image()):
         body["image"] = image
     return body
 
 
 @contextlib.contextmanager
-def naming_options() -> Iterator[None]:
+def errors_with_option_names() -> Iterator[None]:
     """Let errors about a field name the option that the user typed."""
     try:
         yield
@@ -60,30 +60,30 @@ def naming_options() -> Iterator[None]:
         raise CommandError(with_option_names(problem, known)) from None
 
 
-def _with_script(file: Path, arguments: tuple[str, ...], given: dict[str, Any]) -> dict[str, Any]:
+def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the body from the script's own lines, over which the command line's options go."""
-    body = script.script_body(file, arguments, given["export"])
-    for name, value in body_of((), given).items():
+    body = script.script_body(file, arguments, options["export"])
+    for name, value in body_of((), options).items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     return body
 
 
-def body_of(command: tuple[str, ...], given: Mapping[str, Any]) -> dict[str, Any]:
+def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the request's body. Options that were not given are left out, so that the node's defaults hold."""
-    body = fields_of(given, OPTIONS)
+    body = fields_of(options, OPTIONS)
     if command:
-        body["arguments" if given["args"] else "argv"] = list(command)
+        body["arguments" if options["args"] else "argv"] = list(command)
     if not body.get("name"):
         body.pop("name", None)
-        if command and not given["args"]:
+        if command and not options["args"]:
             body["name"] = job_name(os.path.basename(command[0]))
-    _put_images_check(body.get("life", {}))
+    _resolve_image_health_check(body.get("life", {}))
     if body.get("reuse"):
         body.setdefault("network", "none")
     return body
 
 
-def _put_images_check(life: dict[str, Any]) -> None:
+def _resolve_image_health_check(life: dict[str, Any]) -> None:
     """Times without a word on what is checked are for the image's own check."""
     if "image_health" in life:
         if "health" in life:
@@ -93,38 +93,38 @@ def _put_images_check(life: dict[str, Any]) -> None:
         life["image_health"] = life.pop("health")
 
 
-def fields_of(given: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, Any]:
+def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, Any]:
     """Return the API's fields for the given options."""
     body: dict[str, Any] = {}
-    for row in typed(rows):
-        value = given.get(parameter(row.name))
+    for row in command_line_rows(rows):
+        value = options.get(parameter(row.name))
         if value in (None, ()) or row.value.form == ENVIRONMENT:
             continue
         parsed = read(row.value.form, value, row.name)
         parent, _, last = row.field.rpartition(".")
-        if row.name not in SEVERAL:
+        if row.name not in MULTI_FIELD_OPTIONS:
             parent, parsed = (row.field, parsed) if isinstance(parsed, dict) else (parent, {last: parsed})
-        _put(body, parent, parsed)
-    if variables := environment.variables(given.get("env_file") or (), given.get("env") or ()):
+        _set_fields(body, parent, parsed)
+    if variables := environment.variables(options.get("env_file") or (), options.get("env") or ()):
         body["env"] = variables
-    _put_right(given, body)
+    _adjust_dependent_fields(options, body)
     return body
 
 
-def _put(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:
-    said = {name: value for name, value in fields.items() if value is not None}
-    for step in path.split(".") if path and said else ():
+def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:
+    non_null = {name: value for name, value in fields.items() if value is not None}
+    for step in path.split(".") if path and non_null else ():
         body = body.setdefault(step, {})
-    body |= said
+    body |= non_null
 
 
-def _put_right(given: Mapping[str, Any], body: dict[str, Any]) -> None:
+def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -> None:
     """Adjust fields that depend on more than one option."""
     http = body.get("life", {}).get("health", {}).get("http")
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
-        raise InvalidValue(name, given[parameter(name)], "This option requires --health-http.")
-    if SELF in (given.get("apart") or ()):
+        raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
+    if SELF in (options.get("apart") or ()):
         if body["placement"].setdefault("per_node", 1) != 1:
             raise InvalidValue("apart", SELF, "Use either --per-node or --apart self, not both.")
         if not body["placement"]["apart"]:
@@ -132,13 +132,13 @@ def _put_right(given: Mapping[str, Any], body: dict[str, Any]) -> None:
     if body.get("notify", {}).get("on") == []:
         del body["notify"]
     if "script" in body:
-        body["script"] = {"directory": os.getcwd(), "umask": own_umask(), **body["script"]}
+        body["script"] = {"directory": os.getcwd(), "umask": current_umask(), **body["script"]}
 
 
-def refuse_empty(context: click.Context, given: dict[str, Any]) -> None:
+def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:
     """Refuse empty values, which mostly come from unset variables and must not mean the default. Names may be empty."""
     for each in context.command.params:
-        if given.get(each.name or "") == "" and each.name != "name":
+        if options.get(each.name or "") == "" and each.name != "name":
             raise InvalidValue(
                 each.opts[0].removeprefix("--"), "", "The value must not be empty. Check for an unset shell variable."
             )

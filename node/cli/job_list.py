@@ -14,39 +14,39 @@ if TYPE_CHECKING:
     from node.base.client.api_client import Agents
 
 
-ASKS = ("CPU", "MEMORY", "RUNS")
+REQUEST_COLUMNS = ("CPU", "MEMORY", "RUNS")
 COMMAND_SHOWN_MAX = 50
 
 
-def asks(asked: dict[str, Any] | None) -> list[str]:
+def request_cells(request: dict[str, Any] | None) -> list[str]:
     """Return what a task of a job asks for and runs, for the columns `ASKS`; nothing if it is not known."""
-    if not asked:
+    if not request:
         return ["", "", ""]
-    command = shlex.join(asked.get("command", ()))
+    command = shlex.join(request.get("command", ()))
     if len(command) > COMMAND_SHOWN_MAX:
         command = f"{command[: COMMAND_SHOWN_MAX - 3]}..."
-    runs = ": ".join(filter(None, (asked.get("image", ""), command)))
-    return [output.cores(asked.get("cpu_milli", 0)), output.size(asked.get("memory_bytes", 0)), runs]
+    runs = ": ".join(filter(None, (request.get("image", ""), command)))
+    return [output.cores(request.get("cpu_milli", 0)), output.size(request.get("memory_bytes", 0)), runs]
 
 
-def print_jobs(agents: Agents, *, as_json: bool = False, **wanted: str | int | None) -> None:
+def print_jobs(agents: Agents, *, as_json: bool = False, **filters: str | int | None) -> None:
     """Print the jobs of all homes that answer, and name the other homes."""
-    answer = agents.get("/v1/jobs", **wanted)  # type: ignore[arg-type]
-    missing, listed = answer.missing, "Jobs submitted there are not listed."
-    if missing and not wanted.get("limit"):
+    response = agents.get("/v1/jobs", **filters)  # type: ignore[arg-type]
+    missing, note = response.missing, "Jobs submitted there are not listed."
+    if missing and not filters.get("limit"):
         with suppress(ApiProblem):  # of a home that is merely slow nobody else tells
-            answer = agents.get("/v1/jobs", whole=1, **wanted)  # type: ignore[arg-type]
-            listed = "Jobs submitted there are listed only if other nodes have a record of them."
+            response = agents.get("/v1/jobs", whole=1, **filters)  # type: ignore[arg-type]
+            note = "Jobs submitted there are listed only if other nodes have a record of them."
     if as_json:
-        output.print_json(answer.json())
+        output.print_json(response.json())
     else:
-        rows = [_summary(entry) for entry in answer.json()]
-        output.print_table(["ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *ASKS], rows)
+        rows = [_job_row(entry) for entry in response.json()]
+        output.print_table(["ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *REQUEST_COLUMNS], rows)
     if missing:
-        print(f"fofoca: No response from {missing}. {listed}", file=sys.stderr)
+        print(f"fofoca: No response from {missing}. {note}", file=sys.stderr)
 
 
-def _summary(entry: dict[str, Any]) -> list[Any]:
+def _job_row(entry: dict[str, Any]) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
     since = output.age(entry["submitted_unix_s"])
@@ -58,5 +58,5 @@ def _summary(entry: dict[str, Any]) -> list[Any]:
         entry["state"],
         since,
         tasks,
-        *asks(entry.get("asked")),
+        *request_cells(entry.get("asked")),
     ]

@@ -14,27 +14,28 @@ from node.cli.exit_codes import CommandError
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig
 
-USUAL = Path("/etc/fofoca/agent.toml")
+DEFAULT_CONFIG_PATH = Path("/etc/fofoca/agent.toml")
 
 config_option = click.option(
     "--config", "config", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
-    help=f"Agent configuration file. [default: {USUAL}, or the node's file inside `fofoca lab exec`]",
+    help=f"Agent configuration file. [default: {DEFAULT_CONFIG_PATH}, or the node's file inside `fofoca lab exec`]",
 )  # fmt: skip
 
 
-def own_config(path: Path | None) -> AgentConfig:
+def load_local_config(path: Path | None) -> AgentConfig:
     """Read the given file, or the usual one. Raises CommandError if there is none, InvalidConfig."""
     from node.base.config import agent
 
-    path = path or usual()
+    path = path or find_local_config()
     if path is None:
         raise CommandError(
-            f"{USUAL} does not exist or is not readable. Specify the agent's configuration with --config FILE."
+            f"{DEFAULT_CONFIG_PATH} does not exist or is not readable. "
+            "Specify the agent's configuration with --config FILE."
         )
     return agent.load(path)
 
 
-def usual() -> Path | None:
+def find_local_config() -> Path | None:
     """Return the configuration file of the agent that runs here, if it is known."""
     from node.lab import state
 
@@ -43,4 +44,4 @@ def usual() -> Path | None:
         node = lab.node(name) if lab else None
         if node is not None:
             return Path(node.config)
-    return USUAL if os.access(USUAL, os.R_OK) else None
+    return DEFAULT_CONFIG_PATH if os.access(DEFAULT_CONFIG_PATH, os.R_OK) else None

@@ -24,9 +24,16 @@ INTRODUCTION = (
     "prints exactly one\nJSON document. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (powers of 1024), "
     "and durations as `60s`,\n`5m`, `1h30m` or `01:30:00`. On an error, a command prints one line that starts with "
     "`fofoca:` and sets the exit code:\n\n| code | meaning |\n|---|---|\n| 0 | Success. For `wait`, every task "
-    "succeeded. |\n| 1 | For `wait`, a task did not succeed. For other commands, the request was valid but failed. |\n| 2 | Bad input: unknown ID, image or option, invalid value, no reachable agent, or permission denied. |\n| 3 | For `agent`, a live node has the same name or data directory (recovery.md). |\n| 70 | Internal error. Set `FOFOCA_DEBUG=1` for a traceback. |\n| 74 | Some task output is missing (`logs`, `run`), or output cannot be written. The reason is on stderr. |\n| 75 | The agent, or the only node that has the information, did not respond. Retry later. |\n| 124 | For `wait`, the timeout expired. |\n| 130 | Interrupted. |\n| 141 | The reader closed the output pipe. |\n\n`run`, `exec` and `lab exec` return the exit code of the command that they ran. `run` returns 74 only if that code is 0.\n\n## Options of a job\n\n`submit`, `run` and `service deploy` accept all of these options. `update` accepts the options that can be changed on an\nactive job. See [job.md](job.md) for details.\n"
+    "succeeded. |\n| 1 | For `wait`, a task did not succeed. For other commands, the request was valid but failed. "
+    "|\n| 2 | Bad input: unknown ID, image or option, invalid value, no reachable agent, or permission denied. |\n| 3 "
+    "| For `agent`, a live node has the same name or data directory (recovery.md). |\n| 70 | Internal error. Set "
+    "`FOFOCA_DEBUG=1` for a traceback. |\n| 74 | Some task output is missing (`logs`, `run`), or output cannot be "
+    "written. The reason is on stderr. |\n| 75 | The agent, or the only node that has the information, did not "
+    "respond. Retry later. |\n| 124 | For `wait`, the timeout expired. |\n| 130 | Interrupted. |\n| 141 | The reader "
+    "closed the output pipe. |\n\n`run`, `exec` and `lab exec` return the exit code of the command that they ran. "
+    "`run` returns 74 only if that code is 0.\n\n## Options of a job\n\n`submit`, `run` and `service deploy` accept all of these options. `update` accepts the options that can be changed on an\nactive job. See [job.md](job.md) for details.\n"
 )
-EVERYWHERE = ("--node-api", "--ca-file")
+GLOBAL_OPTIONS = ("--node-api", "--ca-file")
 """Options of all commands, described only once."""
 
 
@@ -34,11 +41,11 @@ def markdown() -> str:
     parts = [INTRODUCTION.format(find=_paragraphs(connect.__doc__ or "")), *_job_options()]
     section = ""
     for path, command in commands():
-        _, its_section, _ = COMMANDS[path.split()[0]]
-        if its_section != section:
-            section = its_section
+        _, command_section, _ = COMMANDS[path.split()[0]]
+        if command_section != section:
+            section = command_section
             parts.append(f"## {section}\n")
-        parts.append(_described(path, command))
+        parts.append(_format_command(path, command))
     return "\n".join(parts)
 
 
@@ -53,32 +60,40 @@ def _job_options() -> Iterator[str]:
 
 def commands() -> Iterator[tuple[str, click.Command]]:
     """Every command that can be run, with its full path, in the order of the help."""
-    yield from _below(program, ())
+    yield from _walk_group(program, ())
 
 
-def _below(group: click.Group, path: tuple[str, ...]) -> Iterator[tuple[str, click.Command]]:
+def _walk_group(group: click.Group, path: tuple[str, ...]) -> Iterator[tuple[str, click.Command]]:
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         if isinstance(command, click.Group):
-            yield from _below(command, (*path, name))
+            yield from _walk_group(command, (*path, name))
         elif command is not None and not command.hidden:
             yield " ".join((*path, name)), command
 
 
-def _described(path: str, command: click.Command) -> str:
+def _format_command(path: str, command: click.Command) -> str:
     context = click.Context(command, info_name=f"fofoca {path}")
     usage = " ".join(command.collect_usage_pieces(context))
     lines = [f"### `fofoca {path}`\n", f"    fofoca {path} {usage}\n", _text(command.help or ""), ""]
     shown = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
-    of_job = {name for names in groups().values() for name in names} if _takes_job(command) else set()
-    if of_job:
-        some = ", ".join(f"`{each.opts[0]}`" for each in shown if each.name in of_job)
-        all_of_them = isinstance(command, JobCommand)
-        lines += [f"Accepts the [job options](#options-of-a-job){'' if all_of_them else f': {some}'}.", ""]
-    own = [each for each in shown if each.name not in of_job and each.opts[0] not in EVERYWHERE]
-    if own:
-        lines += ["| option | meaning |", "|---|---|", *(_option_row(option, context) for option in own), ""]
+    job_options = {name for names in groups().values() for name in names} if _takes_job(command) else set()
+    if job_options:
+        job_option_list = ", ".join(f"`{each.opts[0]}`" for each in shown if each.name in job_options)
+        has_all_job_options = isinstance(command, JobCommand)
+        lines += [
+            f"Accepts the [job options](#options-of-a-job){'' if has_all_job_options else f': {job_option_list}'}.",
+            "",
+        ]
+    specific_options = [each for each in shown if each.name not in job_options and each.opts[0] not in GLOBAL_OPTIONS]
+    if specific_options:
+        lines += [
+            "| option | meaning |",
+            "|---|---|",
+            *(_option_row(option, context) for option in specific_options),
+            "",
+        ]
     return "\n".join(lines)
 
 

@@ -11,7 +11,7 @@ from node.cli.manual import commands
 from node.cli.program import COMMANDS
 
 
-def _plain(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape text for troff."""
     lines = inspect.cleandoc(text.replace("\b", "")).replace("\\", "\\e").replace("-", "\\-").split("\n")
     return "\n".join(f"\\&{line}" if line.startswith((".", "'")) else line for line in lines)
@@ -25,17 +25,17 @@ def page() -> str:
     ]
     section = ""
     for path, command in commands():
-        _, its_section, _ = COMMANDS[path.split()[0]]
-        if its_section != section:
-            section = its_section
+        _, command_section, _ = COMMANDS[path.split()[0]]
+        if command_section != section:
+            section = command_section
             parts.append(f".SH {section.upper()}")
         context = click.Context(command, info_name=f"fofoca {path}")
         usage = " ".join(command.collect_usage_pieces(context))
-        parts.append(f".SS {_plain(f'fofoca {path} {usage}')}\n{_plain(command.help or '')}")
+        parts.append(f".SS {_escape(f'fofoca {path} {usage}')}\n{_escape(command.help or '')}")
         for parameter in command.params:
             record = parameter.get_help_record(context)
             if record is not None:
-                parts.append(f".TP\n.B {_plain(record[0])}\n{_plain(record[1]) or 'See above.'}")
+                parts.append(f".TP\n.B {_escape(record[0])}\n{_escape(record[1]) or 'See above.'}")
     return "\n".join(parts) + "\n"
 
 

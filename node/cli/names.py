@@ -15,80 +15,80 @@ from click.shell_completion import CompletionItem
 from node.base.errors import ClientError
 
 SHOWN_MAX = 200
-ASK_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 
 
-def _ask(path: str, **query: str | int) -> Any:
+def _fetch(path: str, **query: str | int) -> Any:
     from node.cli import connect
     from node.cli.exit_codes import CommandError
 
     with suppress(ClientError, CommandError, ValueError):
-        return connect.agents().get(path, read_timeout_s=ASK_TIMEOUT_S, **query).json()
+        return connect.agents().get(path, read_timeout_s=REQUEST_TIMEOUT_S, **query).json()
     return []
 
 
 def jobs() -> Iterable[tuple[str, str]]:
     """Return the newest jobs' ids, with their names and states."""
-    newest = _ask("/v1/jobs", order="newest", limit=SHOWN_MAX)
+    newest = _fetch("/v1/jobs", order="newest", limit=SHOWN_MAX)
     return [(str(job["id"]), f"{job['name']}, {job['state']}") for job in newest]
 
 
 def nodes() -> Iterable[tuple[str, str]]:
-    return [(node["name"], node["state"]) for node in _ask("/v1/nodes")]
+    return [(node["name"], node["state"]) for node in _fetch("/v1/nodes")]
 
 
 def images() -> Iterable[tuple[str, str]]:
-    return [(f"{each['name']}:{each['tag']}", "") for each in _ask("/v1/images")]
+    return [(f"{each['name']}:{each['tag']}", "") for each in _fetch("/v1/images")]
 
 
 def services() -> Iterable[tuple[str, str]]:
-    return [(each["name"], each["state"]) for each in _ask("/v1/services")]
+    return [(each["name"], each["state"]) for each in _fetch("/v1/services")]
 
 
 def schedules() -> Iterable[tuple[str, str]]:
     """Return the schedules' names, with their times."""
-    return [(each["name"], each["every"]) for each in _ask("/v1/schedules")]
+    return [(each["name"], each["every"]) for each in _fetch("/v1/schedules")]
 
 
 def settings() -> Iterable[tuple[str, str]]:
-    return [(f"{each['kind']}/{each['name']}", "") for each in _ask("/v1/settings")]
+    return [(f"{each['kind']}/{each['name']}", "") for each in _fetch("/v1/settings")]
 
 
 def tokens() -> Iterable[tuple[str, str]]:
-    return [(each["id"], f"{each['name']}, {each['role']}") for each in _ask("/v1/tokens")]
+    return [(each["id"], f"{each['name']}, {each['role']}") for each in _fetch("/v1/tokens")]
 
 
 def keys() -> Iterable[tuple[str, str]]:
-    answer = _ask("/v1/keys")
-    ids = dict.fromkeys(key for node in answer["nodes"] for key in node["ids"]) if answer else ()
+    response = _fetch("/v1/keys")
+    ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"]) if response else ()
     return [(key, "") for key in ids]
 
 
 def sites() -> Iterable[tuple[str, str]]:
-    return [(each["key"], each["phase"]) for each in _ask("/v1/sites")]
+    return [(each["key"], each["phase"]) for each in _fetch("/v1/sites")]
 
 
-def completed(known: Callable[[], Iterable[tuple[str, str]]], incomplete: str) -> list[CompletionItem]:
+def complete(candidates: Callable[[], Iterable[tuple[str, str]]], incomplete: str) -> list[CompletionItem]:
     """Return the names that begin with what was typed."""
-    return [CompletionItem(name, help=text or None) for name, text in known() if name.startswith(incomplete)]
+    return [CompletionItem(name, help=text or None) for name, text in candidates() if name.startswith(incomplete)]
 
 
 class Name(click.ParamType[str]):
     name = "text"
 
-    def __init__(self, known: Callable[[], Iterable[tuple[str, str]]]) -> None:
-        self._known = known
+    def __init__(self, candidates: Callable[[], Iterable[tuple[str, str]]]) -> None:
+        self._candidates = candidates
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         return str(value)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return completed(self._known, incomplete)
+        return complete(self._candidates, incomplete)
 
 
 TASK = Name(jobs)
 TASK_OR_SERVICE = Name(lambda: [*jobs(), *services()])
-ABOUT = Name(lambda: [*jobs(), *nodes(), *services()])
+EVENT_SUBJECT = Name(lambda: [*jobs(), *nodes(), *services()])
 """Everything that events can be about."""
 NODE = Name(nodes)
 IMAGE = Name(images)

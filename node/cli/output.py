@@ -23,7 +23,7 @@ _COLOURS = {
     "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90",
 }  # fmt: skip
 GAP = "  "
-NARROWEST = 12
+MIN_COLUMN_WIDTH = 12
 _BAR = "▏▎▍▌▋▊▉█"
 
 
@@ -32,17 +32,19 @@ def print_json(value: Any) -> None:
     print(json.dumps(value, indent=2))
 
 
-def told(print_text: Callable[[Any], object], about: str = "Print JSON.") -> Callable[[Callable[..., Any]], Any]:
+def json_option(
+    print_text: Callable[[Any], object], help_text: str = "Print JSON."
+) -> Callable[[Callable[..., Any]], Any]:
     """Add --json to a command that returns what it has to tell: without it `print_text` prints that."""
 
     def declare(command: Callable[..., Any]) -> Any:
         import click
 
         @wraps(command)
-        def run(*, as_json: bool, **given: Any) -> None:
-            (print_json if as_json else print_text)(command(**given))
+        def run(*, as_json: bool, **options: Any) -> None:
+            (print_json if as_json else print_text)(command(**options))
 
-        return click.option("--json", "as_json", is_flag=True, help=about)(run)
+        return click.option("--json", "as_json", is_flag=True, help=help_text)(run)
 
     return declare
 
@@ -51,7 +53,7 @@ def table(**columns: str | Callable[[Any], object]) -> Callable[[Iterable[Any]],
     """Return what prints things as a table: each column has a field of theirs, or what a function makes of them."""
     cells = [operator.itemgetter(each) if isinstance(each, str) else each for each in columns.values()]
     head = [name.replace("_", " ") for name in columns]
-    return lambda things: print_table(head, [[cell(each) for cell in cells] for each in things])
+    return lambda items: print_table(head, [[cell(each) for cell in cells] for each in items])
 
 
 def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
@@ -63,9 +65,9 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     widths = [max(len(row[column]) for row in [list(head), *texts]) for column in range(len(head))]
     right = [bool(texts) and all(_is_number(row[column]) for row in texts) for column in range(len(head))]
     if (columns := terminal_columns()) is not None:
-        widths = _fitting(widths, columns)
+        widths = _fit_widths(widths, columns)
     for line, row in enumerate([list(head), *texts]):
-        for pieces in zip_longest(*map(_folded, row, widths), fillvalue=""):
+        for pieces in zip_longest(*map(_wrap, row, widths), fillvalue=""):
             cells = [
                 piece.rjust(width) if to_right else piece.ljust(width)
                 for piece, width, to_right in zip(pieces, widths, right, strict=True)
@@ -81,15 +83,15 @@ def terminal_columns(stream: TextIO | None = None) -> int | None:
         return None
 
 
-def _fitting(widths: list[int], columns: int) -> list[int]:
+def _fit_widths(widths: list[int], columns: int) -> list[int]:
     """Narrow the widest columns until a row fits, but keep all readable."""
     widths = list(widths)
-    while sum(widths) + len(GAP) * (len(widths) - 1) > columns and max(widths) > NARROWEST:
+    while sum(widths) + len(GAP) * (len(widths) - 1) > columns and max(widths) > MIN_COLUMN_WIDTH:
         widths[widths.index(max(widths))] -= 1
     return widths
 
 
-def _folded(text: str, width: int) -> list[str]:
+def _wrap(text: str, width: int) -> list[str]:
     if len(text) <= width:
         return [text]
     import textwrap
@@ -148,7 +150,7 @@ def _is_number(text: str) -> bool:
     return not text or text.replace(".", "", 1).removesuffix("%").isdigit()
 
 
-def write_whole(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
+def write_atomically(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
     """Write a file so that it appears as a whole or not at all. `mode`: its permissions, less the umask."""
     part = path.with_name(f".{path.name}.part")
     try:
@@ -163,8 +165,8 @@ def write_whole(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
         part.unlink(missing_ok=True)
 
 
-def print_warnings(told: dict[str, Any]) -> None:
+def print_warnings(response: dict[str, Any]) -> None:
     """Print a node's warnings about a job or a service on stderr, after all that was printed before."""
-    for text in told.get("warnings", ()):
+    for text in response.get("warnings", ()):
         sys.stdout.flush()
         print(f"fofoca: warning: {printable(text)}", file=sys.stderr)

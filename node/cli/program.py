@@ -96,8 +96,8 @@ class LazyGroup(click.Group):
                 formatter.write_dl(rows, col_max=12)
 
 
-def _print_version(context: click.Context, _option: click.Parameter, asked: bool) -> None:
-    if asked and not context.resilient_parsing:
+def _print_version(context: click.Context, _option: click.Parameter, requested: bool) -> None:
+    if requested and not context.resilient_parsing:
         from node.base.version import version
 
         print(f"fofoca {version()}")
@@ -122,44 +122,48 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
         completion.register()
         program.main(prog_name="fofoca")
-    error_handling.run(list(sys.argv[1:] if arguments is None else arguments), _told)
+    error_handling.run(list(sys.argv[1:] if arguments is None else arguments), _run_reporting_click_errors)
 
 
-def _told(words: list[str]) -> int:
+def _run_reporting_click_errors(args: list[str]) -> int:
     """Run a command, and report the errors that click raises."""
     if os.environ.get("FOFOCA_DEBUG"):
-        return _invoke(words)
+        return _invoke(args)
     try:
-        return _invoke(words)
+        return _invoke(args)
     except click.Abort:
-        return error_handling.say("interrupted", exit_codes.INTERRUPTED)
+        return error_handling.report_error("interrupted", exit_codes.INTERRUPTED)
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message())
         return exit_codes.DONE
     except click.UsageError as error:
-        return _usage(error)
+        return _report_usage_error(error)
     except click.ClickException as error:
-        return error_handling.say(error.format_message(), exit_codes.BAD_INPUT)
+        return error_handling.report_error(error.format_message(), exit_codes.BAD_INPUT)
 
 
-def _invoke(words: list[str]) -> int:
-    if not words:
-        words = ["--help"]
+def _invoke(args: list[str]) -> int:
+    if not args:
+        args = ["--help"]
     try:
-        with program.make_context("fofoca", words) as context:
+        with program.make_context("fofoca", args) as context:
             program.invoke(context)
     except click.exceptions.Exit as end:
         return end.exit_code
     return exit_codes.DONE
 
 
-def _usage(error: click.UsageError) -> int:
+def _report_usage_error(error: click.UsageError) -> int:
     path = error.ctx.command_path if error.ctx else "fofoca"
     if isinstance(error, click.NoSuchOption | click.NoSuchCommand):
         word = error.option_name if isinstance(error, click.NoSuchOption) else error.command_name
-        if meant := suggestions.ours(path, word):
-            return error_handling.say(f"{error.message.rstrip('.')}. Use {meant}.", exit_codes.BAD_INPUT)
+        if equivalent := suggestions.find_equivalent(path, word):
+            return error_handling.report_error(f"{error.message.rstrip('.')}. Use {equivalent}.", exit_codes.BAD_INPUT)
     if isinstance(error, click.NoSuchOption | click.NoSuchCommand) and error.possibilities:
-        close = f"Did you mean {error.possibilities[0]!r}? See"
-        return error_handling.say(f"{error.message.rstrip('.')}. {close} `{path} --help`.", exit_codes.BAD_INPUT)
-    return error_handling.say(f"{error.format_message().rstrip('.')}. See `{path} --help`.", exit_codes.BAD_INPUT)
+        suggestion = f"Did you mean {error.possibilities[0]!r}? See"
+        return error_handling.report_error(
+            f"{error.message.rstrip('.')}. {suggestion} `{path} --help`.", exit_codes.BAD_INPUT
+        )
+    return error_handling.report_error(
+        f"{error.format_message().rstrip('.')}. See `{path} --help`.", exit_codes.BAD_INPUT
+    )

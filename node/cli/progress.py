@@ -12,7 +12,7 @@ from node.base.terminal.streams import verbatim
 from node.cli import output
 
 STEP_BYTES = 4 << 20
-END = " ..."
+ELLIPSIS = " ..."
 
 
 @contextmanager
@@ -22,11 +22,11 @@ def progress_line(slow_s: float = 0.0) -> Iterator[Callable[[str], None]]:
     `slow_s`: where standard error is no terminal, say so often what is waited for, if that is something new.
     """
     if not sys.stderr.isatty():
-        with _slow_steps(slow_s) if slow_s else nullcontext(lambda text: None) as tell:
-            yield tell
+        with _slow_steps(slow_s) if slow_s else nullcontext(lambda text: None) as report:
+            yield report
         return
     try:
-        yield lambda text: replace_line(f"{_fitting(printable(text))}{END}")
+        yield lambda text: replace_line(f"{_truncate(printable(text))}{ELLIPSIS}")
     finally:
         replace_line("")
 
@@ -38,37 +38,37 @@ def replace_line(text: str) -> None:
 
 @contextmanager
 def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
-    latest, over = [""], threading.Event()
+    latest, stopped = [""], threading.Event()
 
-    def tell() -> None:
-        told = ""
-        while not over.wait(every_s):
-            if latest[0] != told:
-                told = latest[0]
-                print(f"{printable(told)}{END}", file=sys.stderr, flush=True)
+    def report() -> None:
+        last_reported = ""
+        while not stopped.wait(every_s):
+            if latest[0] != last_reported:
+                last_reported = latest[0]
+                print(f"{printable(last_reported)}{ELLIPSIS}", file=sys.stderr, flush=True)
 
-    teller = threading.Thread(target=tell, daemon=True)
-    teller.start()
+    reporter = threading.Thread(target=report, daemon=True)
+    reporter.start()
     try:
         yield lambda text: latest.__setitem__(0, text)
     finally:
-        over.set()
-        teller.join()
+        stopped.set()
+        reporter.join()
 
 
-def counted(chunks: Iterable[bytes], label: str = "") -> Iterator[bytes]:
+def with_progress(chunks: Iterable[bytes], label: str = "") -> Iterator[bytes]:
     """Yield the chunks, and show after the label how many bytes have passed."""
-    count = told = 0
-    with progress_line() as tell:
+    count = last_reported = 0
+    with progress_line() as report:
         for chunk in chunks:
             yield chunk
             count += len(chunk)
-            if count - told >= STEP_BYTES:
-                told = count
-                tell(f"{label}{output.size(count)}")
+            if count - last_reported >= STEP_BYTES:
+                last_reported = count
+                report(f"{label}{output.size(count)}")
 
 
-def _fitting(text: str) -> str:
+def _truncate(text: str) -> str:
     """Cut the line to the terminal's width, because a wrapped line could not be removed."""
     columns = output.terminal_columns(sys.stderr)
-    return text if columns is None else text[: max(0, columns - len(END) - 1)]
+    return text if columns is None else text[: max(0, columns - len(ELLIPSIS) - 1)]

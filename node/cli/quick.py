@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from node.cli.error_handling import Command
 
 
-def quick_form(words: Sequence[str]) -> Command | None:
+def find_quick_command(args: Sequence[str]) -> Command | None:
     """Return a function that runs these words, None if the whole program is needed."""
-    match words:
+    match args:
         case ["version"] | ["--version"]:
             return _version
         case ["jobs"] | ["jobs", "--json"]:
@@ -36,18 +36,18 @@ def _version(_: list[str]) -> int:
     return DONE
 
 
-def _jobs(words: list[str]) -> int:
+def _jobs(args: list[str]) -> int:
     from node.cli.connect import agents
     from node.cli.job_list import print_jobs
 
-    print_jobs(agents(), as_json="--json" in words)
+    print_jobs(agents(), as_json="--json" in args)
     return DONE
 
 
-def _agent(words: list[str]) -> int:
+def _agent(args: list[str]) -> int:
     from pathlib import Path
 
     from node.cli.run_agent import run_agent
 
-    run_agent(Path(words[2]), Path(words[4]) if words[4:] else None)
+    run_agent(Path(args[2]), Path(args[4]) if args[4:] else None)
     return DONE

@@ -24,6 +24,6 @@ def run_agent(path: Path, first_start: Path | None) -> None:
     except IdentityTaken as error:
         raise CommandError(str(error), exit_codes.IDENTITY_TAKEN) from None
     except LedgerCorrupt as error:
-        where = f"--config {shlex.quote(str(path))}"
-        ways = (f"fofoca node restore FILE {where}", f"fofoca node repair {where}")
-        raise CommandError(str(error), details=ways) from error
+        config_argument = f"--config {shlex.quote(str(path))}"
+        recovery_commands = (f"fofoca node restore FILE {config_argument}", f"fofoca node repair {config_argument}")
+        raise CommandError(str(error), details=recovery_commands) from error

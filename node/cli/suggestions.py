@@ -38,7 +38,7 @@ OPTIONS = {
 """Options of docker run, and of kubectl for a CronJob."""
 
 
-def ours(path: str, word: str) -> str:
+def find_equivalent(path: str, word: str) -> str:
     """Return Fofoca's name for a command or option that was typed at `path`, "" for an unknown word."""
     if word.startswith("-"):
         return OPTIONS.get(word, "")

@@ -15,44 +15,44 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.base.client.api_client import Agents, Answer
+from node.base.client.api_client import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.cli.commands.wait import RETRY_S, UNAVAILABLE, may_pass
+from node.cli.commands.wait import RETRY_S, UNAVAILABLE, is_retryable
 
 CHUNK_BYTES = 1 << 20
 FOLLOW_WAIT_S = 10.0
-BETWEEN_ROUNDS_S = 0.2
+POLL_INTERVAL_S = 0.2
 PREFIX_LINE_BYTES_MAX = 64 * 1024
-HOLD_S = 4.0
+KEEPALIVE_INTERVAL_S = 4.0
 """How often nodes are told of a slow reader: well within the time for which a command waits."""
-REST_S = 20.0
+RESUME_TIMEOUT_S = 20.0
 """How long to ask for the rest of the output when an agent ends midway: others, and the same one again."""
 
 
 def follow_all(streams: Sequence[Stream]) -> None:
     """Print what tasks write until they have ended. After an error it can be called again, and continues."""
-    going = [stream for stream in streams if not stream.ended]
-    while going:
-        for stream in going:
-            stream.together = going
+    active = [stream for stream in streams if not stream.ended]
+    while active:
+        for stream in active:
+            stream.together = active
         # A single stream is a long poll; several are polled in turn.
-        wait_s = FOLLOW_WAIT_S if len(going) == 1 else None
-        moved = [stream.copy(wait_s) for stream in going]
-        for stream in going:
+        wait_s = FOLLOW_WAIT_S if len(active) == 1 else None
+        progressed = [stream.copy(wait_s) for stream in active]
+        for stream in active:
             if stream.ended:
                 stream.finish()
-        going = [stream for stream in going if not stream.ended]
-        if not any(moved) and wait_s is None:
-            time.sleep(BETWEEN_ROUNDS_S)
+        active = [stream for stream in active if not stream.ended]
+        if not any(progressed) and wait_s is None:
+            time.sleep(POLL_INTERVAL_S)
 
 
-def follow_patiently(streams: Sequence[Stream]) -> None:
+def follow_with_retries(streams: Sequence[Stream]) -> None:
     """Like `follow_all`, but continue across restarts of agents. Output that stays unavailable is reported."""
     while any(not stream.ended for stream in streams):
         try:
             follow_all(streams)
         except (AgentUnreachable, ApiProblem) as error:
-            if may_pass(error, last_answer(streams)):
+            if is_retryable(error, last_response_time(streams)):
                 time.sleep(RETRY_S)
                 continue
             for stream in streams:
@@ -60,9 +60,9 @@ def follow_patiently(streams: Sequence[Stream]) -> None:
                     stream.give_up(error)
 
 
-def last_answer(streams: Iterable[Stream]) -> float | None:
+def last_response_time(streams: Iterable[Stream]) -> float | None:
     """Return the time of a node's last answer; None if there was none."""
-    return max((each.answered_at for each in streams if each.answered_at is not None), default=None)
+    return max((each.last_response_at for each in streams if each.last_response_at is not None), default=None)
 
 
 @dataclass
@@ -87,29 +87,29 @@ class Stream:
     newest: int = 0
     ended: bool = False
     incomplete: bool = False
-    answered_at: float | None = None
+    last_response_at: float | None = None
     together: Sequence[Stream] = ()
     others: Sequence[Stream] = field(default=(), repr=False, compare=False)
     given_up: bool = False
-    _rest: bytes = field(default=b"", repr=False)
+    _partial_line: bytes = field(default=b"", repr=False)
 
     def copy(self, wait_s: float | None) -> bool:
         """Print the next piece; False if there is nothing more for now."""
         before = self.attempt, self.offset
-        answer = self._ask(CHUNK_BYTES, wait_s)
-        self.answered_at = time.monotonic()
-        self.attempt = int(answer.headers.get("x-attempt", 0))
-        self.newest = int(answer.headers.get("x-newest-attempt", self.attempt))
-        self.offset = int(answer.headers.get("x-next-offset", self.offset + len(answer.body)))
-        self.size = int(answer.headers["x-size"]) if "x-size" in answer.headers else None
-        self.ended = answer.headers.get("x-ended") == "1"
-        for gap in self._gaps(answer, *before):
+        response = self._request(CHUNK_BYTES, wait_s)
+        self.last_response_at = time.monotonic()
+        self.attempt = int(response.headers.get("x-attempt", 0))
+        self.newest = int(response.headers.get("x-newest-attempt", self.attempt))
+        self.offset = int(response.headers.get("x-next-offset", self.offset + len(response.body)))
+        self.size = int(response.headers["x-size"]) if "x-size" in response.headers else None
+        self.ended = response.headers.get("x-ended") == "1"
+        for gap in self._gaps(response, *before):
             self.finish()
-            self._tell_of(gap)
-        self._print(answer.body)
-        return bool(answer.body)
+            self._report_gap(gap)
+        self._print(response.body)
+        return bool(response.body)
 
-    def copy_present(self) -> None:
+    def copy_existing(self) -> None:
         """Print what there is now, and stop there even if more is written."""
         more = self.copy_next()
         size = self.size
@@ -123,23 +123,25 @@ class Stream:
             try:
                 return self.copy(None)
             except (AgentUnreachable, ApiProblem) as error:
-                if not self._may_come_back(error):
+                if not self._should_retry(error):
                     self.give_up(error)
                     return False
             time.sleep(RETRY_S)
 
-    def _may_come_back(self, error: AgentUnreachable | ApiProblem) -> bool:
+    def _should_retry(self, error: AgentUnreachable | ApiProblem) -> bool:
         """Whether a node that answered a moment ago may answer again. After one wait in vain no other is tried."""
-        here = isinstance(error, AgentUnreachable)
-        answered_at = last_answer(each for each in (self, *self.others) if here or each.job_id == self.job_id)
-        if answered_at is None or any(each.given_up for each in self.others):
+        agent_unreachable = isinstance(error, AgentUnreachable)
+        last_response_at = last_response_time(
+            each for each in (self, *self.others) if agent_unreachable or each.job_id == self.job_id
+        )
+        if last_response_at is None or any(each.given_up for each in self.others):
             return False
-        return may_pass(error, answered_at) and time.monotonic() - answered_at < REST_S
+        return is_retryable(error, last_response_at) and time.monotonic() - last_response_at < RESUME_TIMEOUT_S
 
     def give_up(self, error: AgentUnreachable | ApiProblem) -> None:
         """Report that the rest is not available. Raises the error if nothing was printed."""
         refused = isinstance(error, ApiProblem) and error.status != UNAVAILABLE
-        if refused or last_answer((self, *self.others)) is None:
+        if refused or last_response_time((self, *self.others)) is None:
             raise error
         output = self.name + (f" of task {self.task}" if self.prefixed else "")
         print(f"fofoca: The rest of {output} is unavailable: {error}", file=sys.stderr, flush=True)
@@ -147,18 +149,18 @@ class Stream:
 
     def finish(self) -> None:
         """Print an unfinished last line."""
-        if self._rest:
-            self.write(self._label() + self._rest + b"\n")
-            self._rest = b""
+        if self._partial_line:
+            self.write(self._label() + self._partial_line + b"\n")
+            self._partial_line = b""
 
     def hold(self) -> None:
         """Have the task's command wait for this reader."""
         try:
-            self._ask(1, None)
+            self._request(1, None)
         except (AgentUnreachable, ApiProblem):
             return  # the next piece will tell
 
-    def _ask(self, limit: int, wait_s: float | None) -> Answer:
+    def _request(self, limit: int, wait_s: float | None) -> ApiResponse:
         return self.agents.get(
             f"/v1/jobs/{self.job_id}/logs",
             task=self.task,
@@ -169,23 +171,23 @@ class Stream:
             attempt=self.attempt or None,
             alone=1 if self.alone else None,
             whole=1,
-            **self._more(),
+            **self._extra_query(),
         )
 
-    def _more(self) -> dict[str, float]:
+    def _extra_query(self) -> dict[str, float]:
         """What else is asked for."""
         return {}
 
-    def _gaps(self, answer: Answer, attempt: int | str, offset: int) -> list[dict[str, Any]]:
-        if "x-gaps" in answer.headers:
-            return list(json.loads(answer.headers["x-gaps"]))
-        start = self.offset - len(answer.body)
+    def _gaps(self, response: ApiResponse, attempt: int | str, offset: int) -> list[dict[str, Any]]:
+        if "x-gaps" in response.headers:
+            return list(json.loads(response.headers["x-gaps"]))
+        start = self.offset - len(response.body)
         if self.name == "both" or attempt != self.attempt or start <= offset:
             return []
-        why = "they were dropped, and a node running an older release did not forward the reason"
-        return [{"stream": self.name, "start": offset, "end": start, "why": why, "attempt": self.attempt}]
+        reason = "they were dropped, and a node running an older release did not forward the reason"
+        return [{"stream": self.name, "start": offset, "end": start, "why": reason, "attempt": self.attempt}]
 
-    def _tell_of(self, gap: dict[str, Any]) -> None:
+    def _report_gap(self, gap: dict[str, Any]) -> None:
         """Say that the last output on a lost node may be missing. That is no failure if another attempt followed."""
         output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
         output += f" of attempt {gap['attempt']}" if self.newest > 1 else ""
@@ -207,15 +209,15 @@ class Stream:
         return f"[{self.task}] ".encode()
 
     def _lines(self, data: bytes) -> Iterator[bytes]:
-        lines = (self._rest + data).splitlines(keepends=True)
-        self._rest = b""
+        lines = (self._partial_line + data).splitlines(keepends=True)
+        self._partial_line = b""
         if lines and not lines[-1].endswith((b"\n", b"\r")) and len(lines[-1]) < PREFIX_LINE_BYTES_MAX:
-            self._rest = lines.pop()
+            self._partial_line = lines.pop()
         yield from lines
 
     def write(self, data: bytes) -> None:
         if data:
-            write_patiently(self.descriptor, data, self._hold_all, always=self.held)
+            write_with_keepalive(self.descriptor, data, self._hold_all, always=self.held)
 
     def _hold_all(self) -> None:
         for stream in self.together or (self,):
@@ -223,18 +225,18 @@ class Stream:
                 stream.hold()
 
 
-def write_patiently(descriptor: int, data: bytes, meanwhile: Callable[[], None], *, always: bool) -> None:
+def write_with_keepalive(descriptor: int, data: bytes, keepalive: Callable[[], None], *, always: bool) -> None:
     """Write all data, however slowly it is read, and call `meanwhile` every few seconds.
 
     `always`: call it even while nothing is read. Never blocks in a write: a pipe that is ready takes PIPE_BUF bytes at
     once.
     """
-    left, ready, done_at = memoryview(data), select.poll(), time.monotonic()
+    remaining, ready, done_at = memoryview(data), select.poll(), time.monotonic()
     ready.register(descriptor, select.POLLOUT)
-    while left:
-        writable = bool(ready.poll(HOLD_S * 1000))
+    while remaining:
+        writable = bool(ready.poll(KEEPALIVE_INTERVAL_S * 1000))
         if writable:
-            left = left[os.write(descriptor, left[: select.PIPE_BUF]) :]
-        if (writable or always) and time.monotonic() - done_at >= HOLD_S:
-            meanwhile()
+            remaining = remaining[os.write(descriptor, remaining[: select.PIPE_BUF]) :]
+        if (writable or always) and time.monotonic() - done_at >= KEEPALIVE_INTERVAL_S:
+            keepalive()
             done_at = time.monotonic()

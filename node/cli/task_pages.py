@@ -13,23 +13,23 @@ TASKS_PER_PAGE = 10_000
 Job = dict[str, Any]
 
 
-def whole_job(agents: Agents, path: str) -> Job:
+def fetch_full_job(agents: Agents, path: str) -> Job:
     """Return a job, or the chosen part of it, with all of its tasks."""
     job: Job = agents.get(path).json()
     return with_all_tasks(job, lambda first: agents.get(path, first=first).json())
 
 
-def with_all_tasks(job: Job, ask_from: Callable[[int], Job]) -> Job:
+def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:
     """Add the remaining tasks to a job; `ask_from` returns the job from its N-th task on."""
     tasks = list(job["tasks"])
     if len(tasks) >= TASKS_PER_PAGE:
-        tasks += tasks_from(len(tasks), ask_from)
+        tasks += tasks_from(len(tasks), fetch_page)
     return {**job, "tasks": tasks}
 
 
-def tasks_from(first: int, ask_from: Callable[[int], Job]) -> Iterator[dict[str, Any]]:
+def tasks_from(first: int, fetch_page: Callable[[int], Job]) -> Iterator[dict[str, Any]]:
     """Yield a job's tasks from the N-th on."""
-    while page := ask_from(first)["tasks"]:
+    while page := fetch_page(first)["tasks"]:
         yield from page
         first += len(page)
         if len(page) < TASKS_PER_PAGE:

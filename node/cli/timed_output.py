@@ -16,14 +16,14 @@ from itertools import groupby
 from typing import NamedTuple
 
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.cli.commands.wait import may_pass
-from node.cli.task_output import Stream, last_answer
+from node.cli.commands.wait import is_retryable
+from node.cli.task_output import Stream, last_response_time
 
 TIME = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z) ")
-ROUND_S = 0.2
-LOOK_S = 1.0
+POLL_INTERVAL_S = 0.2
+DISCOVERY_INTERVAL_S = 1.0
 """How often to ask for new tasks."""
-AWAY_S = 5.0
+UNREACHABLE_RETRY_S = 5.0
 
 
 class Line(NamedTuple):
@@ -42,25 +42,29 @@ class TimedStream(Stream):
     since_unix_s: float | None = None
     lines_max: int | None = None
     _read: list[Line] = field(default_factory=list, repr=False)
-    _again_s: float = 0.0
+    _retry_at_s: float = 0.0
 
-    def read_patiently(self) -> list[Line]:
+    def read_if_reachable(self) -> list[Line]:
         """Return the next lines. While a task's node or home is away there are none, and other tasks go on."""
-        if time.monotonic() < self._again_s:
+        if time.monotonic() < self._retry_at_s:
             return []
         try:
             return self.read()
         except (AgentUnreachable, ApiProblem) as error:
-            if may_pass(error, self.answered_at):
-                self._again_s = time.monotonic() + AWAY_S
+            if is_retryable(error, self.last_response_at):
+                self._retry_at_s = time.monotonic() + UNREACHABLE_RETRY_S
             else:
                 self.give_up(error)
             return []
 
     def give_up(self, error: AgentUnreachable | ApiProblem) -> None:
         """Report that the output is not available; that of other tasks may be."""
-        away = error.status >= 500 if isinstance(error, ApiProblem) else last_answer((self, *self.others)) is not None
-        if self.answered_at is None and not away:
+        unreachable = (
+            error.status >= 500
+            if isinstance(error, ApiProblem)
+            else last_response_time((self, *self.others)) is not None
+        )
+        if self.last_response_at is None and not unreachable:
             raise error
         if not self.incomplete:
             print(f"fofoca: {self.label or self.job_id}: {error}", file=sys.stderr, flush=True)
@@ -69,28 +73,28 @@ class TimedStream(Stream):
     def read(self) -> list[Line]:
         """Return the next lines; none if there are no more for now."""
         self.copy(None)
-        return self._taken()
+        return self._take_lines()
 
-    def _taken(self) -> list[Line]:
+    def _take_lines(self) -> list[Line]:
         lines, self._read = self._read, []
         return sorted(lines, key=lambda each: each.time) if self.name == "both" else lines
 
-    def present(self) -> Iterator[Line]:
+    def existing_lines(self) -> Iterator[Line]:
         """Yield the lines there are now, and stop there even if more are written."""
         attempt, end = self.attempt, 0
         while True:
             self.copy_next()
-            yield from (lines := self._taken())
+            yield from (lines := self._take_lines())
             if self.attempt != attempt:
                 attempt, end = self.attempt, self.size or 0
             if self.ended or not lines or (end and self.attempt == self.newest and self.offset >= end):
                 return
 
-    def _more(self) -> dict[str, float]:
+    def _extra_query(self) -> dict[str, float]:
         query: dict[str, float] = {"timestamps": 1}
         if self.since_unix_s is not None:
             query["since"] = self.since_unix_s
-        if self.lines_max is not None and self.answered_at is None:
+        if self.lines_max is not None and self.last_response_at is None:
             query["tail"] = self.lines_max
         return query
 
@@ -116,36 +120,36 @@ class Printer:
         return label + (line.time + b" " if self.timestamps and line.time else b"") + line.text
 
 
-def print_present(streams: Sequence[TimedStream], printer: Printer) -> None:
+def print_existing(streams: Sequence[TimedStream], printer: Printer) -> None:
     """Print the present output in order of time, of each task only the last lines if that is wanted."""
     by_task = [list(group) for _, group in groupby(streams, key=lambda each: (each.job_id, each.task))]
-    printer.print(heapq.merge(*map(_of_task, by_task), key=lambda each: each.time))
+    printer.print(heapq.merge(*map(_task_lines, by_task), key=lambda each: each.time))
 
 
-def _of_task(streams: Sequence[TimedStream]) -> Iterable[Line]:
-    lines = heapq.merge(*(each.present() for each in streams), key=lambda each: each.time)
-    most = streams[0].lines_max
-    return lines if most is None else deque(lines, maxlen=most)
+def _task_lines(streams: Sequence[TimedStream]) -> Iterable[Line]:
+    lines = heapq.merge(*(each.existing_lines() for each in streams), key=lambda each: each.time)
+    limit = streams[0].lines_max
+    return lines if limit is None else deque(lines, maxlen=limit)
 
 
 def follow(
-    streams: Sequence[TimedStream], printer: Printer, coming: Callable[[], Iterable[TimedStream] | None]
+    streams: Sequence[TimedStream], printer: Printer, poll_new_streams: Callable[[], Iterable[TimedStream] | None]
 ) -> list[TimedStream]:
     """Print what tasks write until they have ended and no new ones come; return all.
 
     `coming` returns new ones, None once there will be no more.
     """
-    everything, going, looked_s = list(streams), list(streams), 0.0
-    may_come = True
-    while going or may_come:
-        if may_come and time.monotonic() - looked_s >= LOOK_S:
-            looked_s, more = time.monotonic(), coming()
-            may_come = more is not None
-            everything += (new := list(more or ()))
-            going += new
-        lines = [line for stream in going for line in stream.read_patiently()]
+    all_streams, active, last_poll_s = list(streams), list(streams), 0.0
+    expect_more = True
+    while active or expect_more:
+        if expect_more and time.monotonic() - last_poll_s >= DISCOVERY_INTERVAL_S:
+            last_poll_s, more = time.monotonic(), poll_new_streams()
+            expect_more = more is not None
+            all_streams += (new := list(more or ()))
+            active += new
+        lines = [line for stream in active for line in stream.read_if_reachable()]
         printer.print(sorted(lines, key=lambda each: each.time))
-        going = [stream for stream in going if not stream.ended]
+        active = [stream for stream in active if not stream.ended]
         if not lines:
-            time.sleep(ROUND_S)
-    return everything
+            time.sleep(POLL_INTERVAL_S)
+    return all_streams

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 
-def own_umask() -> int:
+def current_umask() -> int:
     """Return the umask, which can only be read by setting it."""
-    now = os.umask(0o077)
-    os.umask(now)
-    return now
+    mask = os.umask(0o077)
+    os.umask(mask)
+    return mask

@@ -25,7 +25,7 @@ from node.ledger.protocol import Ledger
 from scheduler import Scheduler
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Action, Change, Outcome, Put, Send, StartContainer
-from scheduler.model.codec import without_orders
+from scheduler.model.codec import drop_admit_requests
 from scheduler.model.errors import BadMessage, SchedulerError
 from scheduler.model.events import (
     ContainerEvent,
@@ -44,12 +44,12 @@ OUTCOMES_PER_COMMIT_MAX = 256
 CHANGES_PER_COMMIT_MAX = 10_000
 """No outcome joins a batch that has more; a single larger outcome is a batch of its own."""
 BYTES_PER_COMMIT_MAX = 16 << 20
-BEHIND_MAX = 10_000
+BACKLOG_MAX = 10_000
 """When more outcomes wait for the disk, answers to other nodes' messages are delayed until there are fewer."""
 
-AT_ONCE_S = 0.005
+YIELD_AFTER_S = 0.005
 """How long a batch's actions are carried out before other tasks of the agent get a turn."""
-STUCK_LOOK_S = 2.0
+WRITE_ERROR_POLL_S = 2.0
 EXPECTED_MAX = 4
 """How many containers of a batch are announced before it is written. More would only wait for their turn."""
 GATHER_S = 0.02
@@ -59,7 +59,7 @@ log = logs.get("effects")
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingOutcome:
     """An outcome on its way through the ledger; `done` is set once it is durable."""
 
     outcome: Outcome
@@ -70,33 +70,33 @@ class _Waiting:
     """Why a submission is not taken after all, though it will be written."""
 
     @property
-    def answered(self) -> set[object]:
+    def job_ids(self) -> set[object]:
         """The ids that a submission's client would be told."""
-        answer = self.outcome.answer
-        return set(answer) if isinstance(answer, list) else {answer}
+        result = self.outcome.answer
+        return set(result) if isinstance(result, list) else {result}
 
 
 class SchedulerDriver:
     """Connects one node's scheduler with its ledger and with the parts that carry out its actions."""
 
     def __init__(
-        self, machine: Scheduler, ledger: Ledger | None, stuck: Callable[[], NodeError | None] = lambda: None
+        self, machine: Scheduler, ledger: Ledger | None, write_error: Callable[[], NodeError | None] = lambda: None
     ) -> None:
         """`ledger`: None for a machine that is only asked. `stuck`: why the ledger waits, perhaps for long (for room on
         its disk, for etcd).
         """
         self.machine = machine
-        self._stuck = stuck
+        self._write_error = write_error
         self._ledger = ledger
-        self._queue: deque[_Waiting] = deque()
+        self._queue: deque[_PendingOutcome] = deque()
         self._withdrawn: frozenset[int] = frozenset()
-        self._submissions: dict[int, _Waiting] = {}
-        self._broken: Exception | None = None
+        self._submissions: dict[int, _PendingOutcome] = {}
+        self._fatal_error: Exception | None = None
         self._containers: list[ContainerEvent] = []
         self._containers_changed = trio.Event()
         self._wake = trio.Event()
         self._caught_up = trio.Event()
-        self._rest = trio.CancelScope()
+        self._timer_scope = trio.CancelScope()
         """The scope of the wait for the scheduler's next timer. Moving its deadline needs no wake-up."""
         self.timings = Timings()
 
@@ -105,7 +105,7 @@ class SchedulerDriver:
 
         What another node got wrong changes nothing here and is logged.
         """
-        self.timings.happened(trio.current_time(), event)
+        self.timings.on_event(trio.current_time(), event)
         try:
             outcome = self._handle(event)
         except SchedulerError as error:
@@ -114,11 +114,11 @@ class SchedulerDriver:
             if outcome.changes or outcome.actions or outcome.notices:
                 self.enqueue(outcome)
             else:  # as after most of what others gossip: nobody is woken for nothing
-                self._rest.deadline = self._due_s()
+                self._timer_scope.deadline = self._due_s()
 
     def container_changed(self, event: ContainerEvent) -> None:
         """Tell the machine what a container did, together with what others do at about the same time."""
-        self.timings.happened(trio.current_time(), event)
+        self.timings.on_event(trio.current_time(), event)
         self._containers.append(event)
         self._containers_changed.set()
 
@@ -139,69 +139,69 @@ class SchedulerDriver:
         replies_here = any(isinstance(action, Send) and action.to == sender for action in outcome.actions)
         return self.enqueue(outcome, trio.Event() if replies_here else None).done
 
-    async def ask(self, event: Event) -> object:
+    async def request(self, event: Event) -> object:
         """Tell the machine and wait until what it decided is durable; return its answer.
 
         Raises SchedulerError, with nothing changed, when the machine refuses the event; DiskFull or LedgerAway where it
         can't be written now. Then jobs are not taken, and never run; anything else stays decided, and is carried out.
         """
-        waiting = self.enqueue(self._handle(event), done=trio.Event())
+        pending = self.enqueue(self._handle(event), done=trio.Event())
         if not isinstance(event, SubmitJob | SubmitJobs):
-            if (trouble := await self._trouble_with(waiting)) is not None:
-                raise type(trouble)(f"{trouble} The request will be carried out as soon as it can be written.")
-            return waiting.outcome.answer
-        self._submissions[id(waiting)] = waiting
+            if (blocker := await self._wait_durable(pending)) is not None:
+                raise type(blocker)(f"{blocker} The request will be carried out as soon as it can be written.")
+            return pending.outcome.answer
+        self._submissions[id(pending)] = pending
         try:
-            if (trouble := await self._trouble_with(waiting)) is not None:
-                self._withdraw(waiting, type(trouble)(f"{trouble} Nothing was submitted."))
+            if (blocker := await self._wait_durable(pending)) is not None:
+                self._withdraw(pending, type(blocker)(f"{blocker} Nothing was submitted."))
         finally:
-            del self._submissions[id(waiting)]
-        if waiting.refusal is not None:
-            raise waiting.refusal
-        return waiting.outcome.answer
+            del self._submissions[id(pending)]
+        if pending.refusal is not None:
+            raise pending.refusal
+        return pending.outcome.answer
 
     def dry_run(self, event: Event) -> None:
         """Handle an event that only runs checks, without waiting for the ledger. Raises SchedulerError."""
         self.enqueue(self._handle(event))
 
-    async def _trouble_with(self, waiting: _Waiting) -> NodeError | None:
+    async def _wait_durable(self, pending: _PendingOutcome) -> NodeError | None:
         """Return None once it is durable; or why it can't be for now."""
-        assert waiting.done is not None
-        while not waiting.done.is_set():
-            with trio.move_on_after(STUCK_LOOK_S):
-                await waiting.done.wait()
-            if (trouble := self._stuck()) is not None and not waiting.done.is_set():
-                return trouble
+        assert pending.done is not None
+        while not pending.done.is_set():
+            with trio.move_on_after(WRITE_ERROR_POLL_S):
+                await pending.done.wait()
+            if (blocker := self._write_error()) is not None and not pending.done.is_set():
+                return blocker
         return None
 
-    def _withdraw(self, submission: _Waiting, why: NodeError) -> None:
+    def _withdraw(self, submission: _PendingOutcome, error: NodeError) -> None:
         """End the jobs that an event made. A repeated submission with the same key made none, and must not get their
         ids.
         """
-        made = frozenset(
+        created = frozenset(
             int(each.key)
             for each in submission.outcome.changes
-            if isinstance(each, Put) and each.table == JOBS and int(each.key) in submission.answered
+            if isinstance(each, Put) and each.table == JOBS and int(each.key) in submission.job_ids
         )
         for each in self._submissions.values():
-            if each is submission or not made.isdisjoint(each.answered):
-                each.refusal = type(why)(str(why))
-        if made:
-            self._withdrawn |= made
-            self.enqueue(self._handle(WithdrawJobs(tuple(sorted(made))))).withdrawn = made
+            if each is submission or not created.isdisjoint(each.job_ids):
+                each.refusal = type(error)(str(error))
+        if created:
+            self._withdrawn |= created
+            self.enqueue(self._handle(WithdrawJobs(tuple(sorted(created))))).withdrawn = created
 
-    def enqueue(self, outcome: Outcome, done: trio.Event | None = None) -> _Waiting:
+    def enqueue(self, outcome: Outcome, done: trio.Event | None = None) -> _PendingOutcome:
         """Queue an outcome of the machine (also that of its restoring) for the ledger and the world."""
-        waiting = _Waiting(outcome, done)
-        self._queue.append(waiting)
+        pending = _PendingOutcome(outcome, done)
+        self._queue.append(pending)
         self._wake.set()
-        self._rest.deadline = self._due_s()
-        return waiting
+        self._timer_scope.deadline = self._due_s()
+        return pending
 
     async def run(
         self,
         perform: Callable[[Action], None],
-        tell: Callable[[Sequence[Notice]], None] = lambda notices: None,
+        emit: Callable[[Sequence[Notice]], None] = lambda notices: None,
         expect: Callable[[Allocation], None] = lambda allocation: None,
     ) -> None:
         """Carry out outcomes and wake the machine at its times, until cancelled; LedgerError ends it.
@@ -209,22 +209,22 @@ class SchedulerDriver:
         `tell`: what happened, once it is durable. `expect`: a StartContainer follows as soon as the ledger knows it;
         never, if that fails.
         """
-        self._perform, self._tell, self._expect = perform, tell, expect
+        self._perform, self._emit, self._expect = perform, emit, expect
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._apply_forever)
-            nursery.start_soon(self._keep_time)
-            nursery.start_soon(self._follow_containers)
+            nursery.start_soon(self._run_timers)
+            nursery.start_soon(self._batch_container_events)
 
     async def flush(self) -> None:
         """Wait until everything queued so far is durable and carried out."""
-        self._hear_of_containers()
+        self._post_container_events()
         done = trio.Event()
         self.enqueue(Outcome(), done)
         await done.wait()
 
     async def wait_for_backlog(self) -> None:
         """Wait while too many events are queued. For sources of events that have no bound of their own."""
-        while len(self._queue) > BEHIND_MAX:
+        while len(self._queue) > BACKLOG_MAX:
             await self._caught_up.wait()
 
     def _handle(self, event: Event) -> Outcome:
@@ -234,15 +234,15 @@ class SchedulerDriver:
         except SchedulerError:
             raise
         except Exception as bug:
-            self._broken = bug
+            self._fatal_error = bug
             self._wake.set()
             raise
 
     async def _apply_forever(self) -> None:
         while True:
             await self._wake.wait()
-            if self._broken is not None:
-                raise self._broken
+            if self._fatal_error is not None:
+                raise self._fatal_error
             batch = self._next_batch()
             if not self._queue:
                 self._wake = trio.Event()
@@ -250,8 +250,8 @@ class SchedulerDriver:
             self._caught_up.set()
             self._caught_up = trio.Event()
 
-    def _next_batch(self) -> Sequence[_Waiting]:
-        batch: list[_Waiting] = []
+    def _next_batch(self) -> Sequence[_PendingOutcome]:
+        batch: list[_PendingOutcome] = []
         changes = size_bytes = 0
         while self._queue and len(batch) < OUTCOMES_PER_COMMIT_MAX:
             outcome = self._queue[0].outcome
@@ -262,53 +262,53 @@ class SchedulerDriver:
             batch.append(self._queue.popleft())
         return batch
 
-    async def _apply(self, batch: Sequence[_Waiting]) -> None:
-        changes: list[Change] = [change for waiting in batch for change in waiting.outcome.changes]
+    async def _apply(self, batch: Sequence[_PendingOutcome]) -> None:
+        changes: list[Change] = [change for pending in batch for change in pending.outcome.changes]
         if changes:
-            began_s = trio.current_time()
-            starts = (each for waiting in batch for each in waiting.outcome.actions if isinstance(each, StartContainer))
+            started_s = trio.current_time()
+            starts = (each for pending in batch for each in pending.outcome.actions if isinstance(each, StartContainer))
             for start in islice(starts, EXPECTED_MAX):
                 self._expect(start.allocation)
             assert self._ledger is not None, "a query-only scheduler must not produce changes"
             await self._ledger.commit(changes)
-            self.timings.commits.add(trio.current_time() - began_s)
+            self.timings.commits.add(trio.current_time() - started_s)
         since_s = trio.current_time()
-        for waiting in batch:
-            if trio.current_time() - since_s > AT_ONCE_S:
+        for pending in batch:
+            if trio.current_time() - since_s > YIELD_AFTER_S:
                 await trio.lowlevel.checkpoint()
                 since_s = trio.current_time()
-            if waiting.done is not None:
-                waiting.done.set()
-            if waiting.outcome.notices:
-                self._tell(waiting.outcome.notices)
-            for action in waiting.outcome.actions:
-                self.timings.ordered(trio.current_time(), action)
+            if pending.done is not None:
+                pending.done.set()
+            if pending.outcome.notices:
+                self._emit(pending.outcome.notices)
+            for action in pending.outcome.actions:
+                self.timings.on_action(trio.current_time(), action)
                 self._perform_unless_withdrawn(action)
-            self._withdrawn -= waiting.withdrawn
+            self._withdrawn -= pending.withdrawn
 
     def _perform_unless_withdrawn(self, action: Action) -> None:
         if self._withdrawn and isinstance(action, Send):
-            message = without_orders(action.message, self._withdrawn)
+            message = drop_admit_requests(action.message, self._withdrawn)
             if message is None:
                 return
             action = Send(action.to, message)
         self._perform(action)
 
-    async def _follow_containers(self) -> None:
+    async def _batch_container_events(self) -> None:
         while True:
             await self._containers_changed.wait()
             self._containers_changed = trio.Event()
-            self._hear_of_containers()
+            self._post_container_events()
             await trio.sleep(GATHER_S)
 
-    def _hear_of_containers(self) -> None:
+    def _post_container_events(self) -> None:
         events, self._containers = tuple(self._containers), []
         if events:
             self.post(ContainerEvents(events))
 
-    async def _keep_time(self) -> None:
+    async def _run_timers(self) -> None:
         while True:
-            with trio.CancelScope(deadline=self._due_s()) as self._rest:
+            with trio.CancelScope(deadline=self._due_s()) as self._timer_scope:
                 await trio.sleep_forever()
             if self._due_s() <= trio.current_time():
                 self.post(Timer())

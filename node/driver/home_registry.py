@@ -19,7 +19,7 @@ from node.base.host.set_aside import set_aside_if_damaged
 
 HOMES_MAX = 30_000
 RETRY_S = 10.0
-REST_S_PER_HOME = 0.0002
+WRITE_PAUSE_S_PER_HOME = 0.0002
 """Where thousands join at once, the list is not written for each of them."""
 
 log = logs.get("members")
@@ -83,9 +83,11 @@ class HomeRegistry:
         """Return the numbers that others have or had, the longest silent one first."""
         return [each.number for each in sorted(self._homes.values(), key=lambda each: each.unix_s) if each.name != me]
 
-    def holder(self, number: int, but: str = "-") -> str:
+    def holder(self, number: int, except_timeline: str = "-") -> str:
         """Return the home that gave out job ids under this number in another timeline than `but`, "" for none."""
-        names = (each.name for each in self._homes.values() if each.number == number and each.timeline != but)
+        names = (
+            each.name for each in self._homes.values() if each.number == number and each.timeline != except_timeline
+        )
         return next(names, "")
 
     def timelines(self, name: str) -> frozenset[str]:
@@ -94,14 +96,14 @@ class HomeRegistry:
     def encoded(self) -> bytes:
         return msgspec.msgpack.encode(HomeList(self.complete, tuple(self._homes.values())))
 
-    async def keep(self) -> None:
+    async def persist_forever(self) -> None:
         """Write the list whenever a home is new, until cancelled. Failed writes are repeated."""
         while self._path is not None:
             await self._changed.wait()
             self._changed = trio.Event()
             try:
                 await trio.to_thread.run_sync(write_durably, self._path, self.encoded(), 0o600)
-                await trio.sleep(REST_S_PER_HOME * len(self._homes))
+                await trio.sleep(WRITE_PAUSE_S_PER_HOME * len(self._homes))
             except OSError as error:
                 log.warning("cannot write the registry of home nodes", path=str(self._path), why=str(error))
                 self._changed.set()

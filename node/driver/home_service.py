@@ -18,7 +18,7 @@ from trio.lowlevel import ParkingLot
 from node.base.errors import InvalidValue
 from node.base.security.job_secrets import JobSecrets
 from node.containers.images.exchange import ImageExchange
-from node.containers.volumes.user_volumes import OwnVolumes
+from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
 from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
@@ -48,12 +48,12 @@ class HomeService:
         secrets: JobSecrets,
         *,
         image_required: bool,
-        volumes: OwnVolumes | None = None,
+        volumes: UserVolumes | None = None,
         require_space: Callable[[], None] = lambda: None,
     ) -> None:
         """`require_space` raises DiskFull where nothing new can be kept."""
         self.machine = driver.machine
-        self.ask: Callable[[Event], Awaitable[Any]] = driver.ask
+        self.request: Callable[[Event], Awaitable[Any]] = driver.request
         """Gives the machine an order that needs nothing added, and returns its answer once that is durable."""
         self._dry_run = driver.dry_run
         self._images = images
@@ -71,10 +71,10 @@ class HomeService:
         """
         self._require_space_for(owner, key)
         event = SubmitJob(owner, await self.resolve_spec(owner, spec), time.time(), key)
-        if event.spec.files.own_volumes and not self.machine.has_taken(owner, key):
+        if event.spec.files.personal_volumes and not self.machine.has_submission(owner, key):
             self.machine.parts.home.intake.check(event)
             await self._provide_volumes(owner, event.spec)
-        job_id = await self.ask(event)
+        job_id = await self.request(event)
         assert isinstance(job_id, int)
         return job_id
 
@@ -82,18 +82,18 @@ class HomeService:
         """A repeated submission is answered even when space is short. Otherwise the client would ask another node,
         which would run the job too.
         """
-        if not self.machine.has_taken(owner, key):
+        if not self.machine.has_submission(owner, key):
             self._require_space()
 
-    async def resolve_spec(self, owner: str, spec: JobSpec, known: JobSpec | None = None) -> JobSpec:
+    async def resolve_spec(self, owner: str, spec: JobSpec, existing: JobSpec | None = None) -> JobSpec:
         """Return the spec as this node's machine takes it: the image resolved, secrets sealed. UnknownImage.
 
         Secrets that are those of the `known` spec are sealed as they are there, and an image that was found stays.
         """
-        if known is None or not spec.image_digest:
-            spec = await self._resolved(spec)
-        spec = self._secrets.seal(owner, spec, *([known.files] if known is not None else []))
-        return self._named(spec)
+        if existing is None or not spec.image_digest:
+            spec = await self._resolve_image(spec)
+        spec = self._secrets.encrypt(owner, spec, *([existing.files] if existing is not None else []))
+        return self._with_user_volumes(spec)
 
     async def resolve_site_spec(self, owner: str, spec: JobSpec) -> JobSpec:
         """Resolve a site's spec and check its volumes. A new volume is created when the site's container starts."""
@@ -108,7 +108,7 @@ class HomeService:
         """
         if self._volumes is None:
             return {}
-        planned = await self._volumes.place(self.machine, owner, spec, {})
+        planned = await self._volumes.path(self.machine, owner, spec, {})
         if not dry_run:
             await self._volumes.create(owner, planned)
         return planned
@@ -122,18 +122,18 @@ class HomeService:
         self._require_space_for(owner, _key_of(key, 0))
         unix_s = time.time()
         jobs: list[SubmitJob] = []
-        for place, spec in enumerate(specs):
-            with _at_position(place):
-                whole = await self.resolve_spec(owner, spec)
-            jobs.append(SubmitJob(owner, whole, unix_s, _key_of(key, place)))
-        if self._volumes is not None and any(each.spec.files.own_volumes for each in jobs):
+        for index, spec in enumerate(specs):
+            with _at_position(index):
+                resolved = await self.resolve_spec(owner, spec)
+            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index)))
+        if self._volumes is not None and any(each.spec.files.personal_volumes for each in jobs):
             planned: dict[str, str] = {}
-            for place, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
+            for index, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
                 if isinstance(checked, JobSpec):
-                    with _at_position(place):
-                        planned |= await self._volumes.place(self.machine, owner, jobs[place].spec, planned)
+                    with _at_position(index):
+                        planned |= await self._volumes.path(self.machine, owner, jobs[index].spec, planned)
             await self._volumes.create(owner, planned)
-        ids = await self.ask(SubmitJobs(tuple(jobs), unix_s))
+        ids = await self.request(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         return ids
 
@@ -142,17 +142,17 @@ class HomeService:
         be `new` and is not. `test`: change nothing."""
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
-        if spec.files.own_volumes:
+        if spec.files.personal_volumes:
             self._dry_run(msgspec.structs.replace(event, test=True))
             await self._provide_volumes(schedule.owner, spec, dry_run=test)
-        return cast("ScheduleView", await self.ask(event))
+        return cast("ScheduleView", await self.request(event))
 
     async def deploy(self, event: DeployService) -> ServiceView:
         """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""
-        if event.spec.files.own_volumes:
+        if event.spec.files.personal_volumes:
             self._dry_run(msgspec.structs.replace(event, plan=True))
             await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
-        return cast("ServiceView", await self.ask(event))
+        return cast("ServiceView", await self.request(event))
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
         """Return what would become of a job; raises what a submission would."""
@@ -166,44 +166,50 @@ class HomeService:
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         """Return why a job would wait however little else ran."""
-        return self.machine.warnings(owner, self._named(spec), trio.current_time())
+        return self.machine.warnings(owner, self._with_user_volumes(spec), trio.current_time())
 
-    def _named(self, spec: JobSpec) -> JobSpec:
-        own = self._volumes if spec.files.volumes else None
-        return spec if own is None else own.named(self.machine, spec)
+    def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
+        volumes = self._volumes if spec.files.volumes else None
+        return spec if volumes is None else volumes.resolve_names(self.machine, spec)
 
     def explain(self, job_id: int) -> Explanation:
         """Return why the job waits, or where it runs and why there."""
-        why = self.machine.explain(job_id, trio.current_time())
-        own = self.machine.spec(job_id).files.own_volumes
-        if not own or self._volumes is None or why.state is not State.PENDING:
-            return why
-        node = self._volumes.book.node_of(self.machine.job(job_id, count=0).owner, own[0])
-        return msgspec.structs.replace(why, summary=f"{why.summary}; its volume {own[0]} is on {node}") if node else why
+        explanation = self.machine.explain(job_id, trio.current_time())
+        user_volumes = self.machine.spec(job_id).files.personal_volumes
+        if not user_volumes or self._volumes is None or explanation.state is not State.PENDING:
+            return explanation
+        node = self._volumes.registry.node_of(self.machine.job(job_id, count=0).owner, user_volumes[0])
+        return (
+            msgspec.structs.replace(
+                explanation, summary=f"{explanation.summary}; its volume {user_volumes[0]} is on {node}"
+            )
+            if node
+            else explanation
+        )
 
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
         """Give a live job, or tasks of it that run, other limits; return how it went, once that is known.
 
         Raises InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
         """
-        job_id, revision = change.job_id, await self.ask(change)
+        job_id, revision = change.job_id, await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
-            await self._changed(job_id)
+            await self._wait_for_change(job_id)
         return view
 
     async def wait(self, job_id: int, wait_s: float) -> None:
         """Return when the job is final, or after `wait_s`; UnknownJob."""
         with trio.move_on_after(wait_s):
             while not self.machine.job_state(job_id).final:
-                await self._changed(job_id)
+                await self._wait_for_change(job_id)
 
-    async def _changed(self, job_id: int) -> None:
+    async def _wait_for_change(self, job_id: int) -> None:
         await self._waiting[job_id].park()
 
     def changed(self, job_id: int) -> None:
         self._waiting.pop(job_id, ParkingLot()).unpark_all()
 
-    async def _resolved(self, spec: JobSpec) -> JobSpec:
+    async def _resolve_image(self, spec: JobSpec) -> JobSpec:
         if spec.image == HOST_IMAGE:
             return spec
         if spec.image:
@@ -226,5 +232,5 @@ def _at_position(position: int) -> Iterator[None]:
         raise InvalidValue(f"[{position}].{error.field}", error.value, error.expected) from None
 
 
-def _key_of(key: str, place: int) -> str:
-    return f"{key} [{place}]" if key else ""
+def _key_of(key: str, index: int) -> str:
+    return f"{key} [{index}]" if key else ""

@@ -20,21 +20,21 @@ from node.driver.home_registry import HomeRegistry, decode
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler.model.events import Event, MemberForgotten, MemberUp
-from scheduler.model.gossip import became, heard
+from scheduler.model.gossip import to_gossip_event, to_member_event
 from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX
 from scheduler.model.node_numbers import NumberClaim, choose_number
 from scheduler.model.timeline import Timeline, Timelines
 
-CARD = "card"
+ANNOUNCEMENT_KEY = "card"
 JOIN_LOG_S = 10.0
-HOMES = "homes"
+HOMES_METHOD = "homes"
 HOMES_TIMEOUT_S = 2.0
-TELLERS_MAX = 3
+REGISTRY_SOURCES_MAX = 3
 
 log = logs.get("members")
 
 
-class NodeCard(msgspec.Struct, frozen=True, array_like=True):
+class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     """What a node says of itself in one life: its number (a claim until settled), which life, where its API is.
 
     `timelines`: those that it answers for as a home.
@@ -47,7 +47,7 @@ class NodeCard(msgspec.Struct, frozen=True, array_like=True):
     timelines: Timelines = ()
 
 
-_decode_card = msgspec.msgpack.Decoder(NodeCard).decode
+_decode_announcement = msgspec.msgpack.Decoder(NodeAnnouncement).decode
 
 
 class Members:
@@ -61,19 +61,19 @@ class Members:
         self._gossip = gossip
         self._peers = peers
         self._api_address = api_address
-        self._cards: dict[str, NodeCard] = {}
-        self._up: dict[str, NodeCard] = {}
+        self._announcements: dict[str, NodeAnnouncement] = {}
+        self._up: dict[str, NodeAnnouncement] = {}
         self._number: int | None = None
         self._boot_epoch = 0
         self._timelines: tuple[Timeline, ...] = ()
         self._claimants: set[str] = set()
-        self._met = trio.Event()
-        self._news = trio.Event()
-        self.outnumbered = trio.Event()
+        self._discovered = trio.Event()
+        self._changed = trio.Event()
+        self.number_conflict = trio.Event()
         """Set when this node has to take another number, since an older node has the same."""
         self._post: Callable[[Event], None] | None = None
-        peers.register(HOMES, self._on_homes)
-        self._appeared: Callable[[str], None] = lambda name: None
+        peers.register(HOMES_METHOD, self._on_homes)
+        self._on_up: Callable[[str], None] = lambda name: None
 
     def alive(self) -> Sequence[str]:
         """Return the names of the other nodes whose agents can be asked."""
@@ -82,12 +82,17 @@ class Members:
     def names(self) -> Sequence[str]:
         return [each.name for each in self._gossip.members() if each.name != self._me]
 
-    def renamed(self, name: str) -> str:
+    def current_name(self, name: str) -> str:
         """Return what a node that is gone is called now, if its host has another name: a timeline stays with its
         directory."""
-        lives = {self._me: self._timelines, **{other: card.timelines for other, card in self._up.items()}}
-        begun = self.homes.timelines(name) if name not in lives else ()
-        return next((now for now, known in lives.items() if any(each.id in begun for each in known)), name)
+        timelines_by_node = {
+            self._me: self._timelines,
+            **{other: announcement.timelines for other, announcement in self._up.items()},
+        }
+        timeline_ids = self.homes.timelines(name) if name not in timelines_by_node else ()
+        return next(
+            (now for now, known in timelines_by_node.items() if any(each.id in timeline_ids for each in known)), name
+        )
 
     # --- this node's number
 
@@ -103,52 +108,52 @@ class Members:
         """
         self.publish(0, boot_epoch, settled=False)
         with trio.move_on_after(timeout_s):
-            await self._met.wait()
-            while not all(each.name in self._cards for each in self._others()):
-                await self._news.wait()
+            await self._discovered.wait()
+            while not all(each.name in self._announcements for each in self._others()):
+                await self._changed.wait()
         others = [each.name for each in self._others()]
         older = [name for name in others if name not in self._claimants]
         if others and not older:
             self.homes.complete = True
-        for name in older[:TELLERS_MAX]:
-            await self.ask_homes(name)
+        for name in older[:REGISTRY_SOURCES_MAX]:
+            await self.fetch_homes(name)
         return self.homes.complete
 
-    async def ask_homes(self, name: str) -> None:
+    async def fetch_homes(self, name: str) -> None:
         """Learn which homes a node knows; one of the first release knows none."""
         with suppress(PeerError, Busy, msgspec.MsgspecError):
-            self.homes.merge(decode(await self._peers.call(name, HOMES, b"", HOMES_TIMEOUT_S)))
+            self.homes.merge(decode(await self._peers.call(name, HOMES_METHOD, b"", HOMES_TIMEOUT_S)))
 
     async def _on_homes(self, _sender: str, _payload: bytes) -> bytes:
         return self.homes.encoded()
 
-    async def claim_number(self, *, boot_epoch: int, seeds: bool, probe_interval_s: float, but: int = 0) -> int:
+    async def claim_number(self, *, boot_epoch: int, seeds: bool, probe_interval_s: float, excluded: int = 0) -> int:
         """Return the number this node takes for good; with seeds, waits until it has met another member.
 
         `but`: not this one.
         """
-        await self.meet(seeds)
-        mine = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
+        await self.wait_for_peer(seeds)
+        claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
         while True:
-            former = [*self.homes.numbers(self._me), *([but] if but else [])]
-            number = choose_number(mine, self._claims(), former, self._highest_number())
-            if number == mine.number:
+            former = [*self.homes.numbers(self._me), *([excluded] if excluded else [])]
+            number = choose_number(claim, self._claims(), former, self._highest_number())
+            if number == claim.number:
                 return number
-            mine = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
+            claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
             self.publish(number, boot_epoch, settled=False)
             await trio.sleep(self._settle_s(probe_interval_s))
 
     def _highest_number(self) -> int:
         """Nodes of the first release, which say nothing of timelines, would not find the homes of higher ones."""
-        old = any(card.settled and not card.timelines for card in self._cards.values())
+        old = any(announcement.settled and not announcement.timelines for announcement in self._announcements.values())
         return SHORT_NUMBER_MAX if old else NODE_NUMBER_MAX
 
-    async def meet(self, seeds: bool) -> None:
+    async def wait_for_peer(self, seeds: bool) -> None:
         """With seeds, wait until another member was met, however long that takes."""
-        while seeds and not self._met.is_set():
+        while seeds and not self._discovered.is_set():
             log.info("waiting for a seed to respond before choosing a node number")
             with trio.move_on_after(JOIN_LOG_S):
-                await self._met.wait()
+                await self._discovered.wait()
 
     def _settle_s(self, probe_interval_s: float) -> float:
         """Return how long a claim must stand: until each claim made in ignorance of it has been heard here.
@@ -160,10 +165,10 @@ class Members:
 
     def publish(self, number: int, boot_epoch: int, *, settled: bool) -> None:
         self._number, self._boot_epoch = number if settled else None, boot_epoch
-        card = NodeCard(number, settled, boot_epoch, self._api_address, self._timelines)
-        self._gossip.set_state(CARD, msgspec.msgpack.encode(card))
+        announcement = NodeAnnouncement(number, settled, boot_epoch, self._api_address, self._timelines)
+        self._gossip.set_state(ANNOUNCEMENT_KEY, msgspec.msgpack.encode(announcement))
         if settled:
-            self._peers.set_own_home(number, self._timelines, boot_epoch)
+            self._peers.set_local_home(number, self._timelines, boot_epoch)
             self.homes.note(self._me, number, _newest(self._timelines), time.time())
             for member in self._others():
                 self._compare_number(member.name)
@@ -173,9 +178,9 @@ class Members:
         if self._number is not None:
             self.publish(self._number, self._boot_epoch, settled=True)
 
-    def _tell_waiting(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _wake_waiters(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
 
     def _others(self) -> list[Member]:
         live = (Status.ALIVE, Status.SUSPECT)
@@ -183,61 +188,63 @@ class Members:
 
     def _claims(self) -> dict[str, NumberClaim]:
         return {
-            name: NumberClaim(not card.settled, card.boot_epoch, name, card.number)
-            for name, card in self._cards.items()
+            name: NumberClaim(not announcement.settled, announcement.boot_epoch, name, announcement.number)
+            for name, announcement in self._announcements.items()
         }
 
     # --- the others
 
-    def connect(self, post: Callable[[Event], None], appeared: Callable[[str], None]) -> None:
+    def connect(self, post: Callable[[Event], None], on_up: Callable[[str], None]) -> None:
         """From now on tell the machine, beginning with all that is known already; `appeared`: a node came up."""
-        self._post, self._appeared = post, appeared
+        self._post, self._on_up = post, on_up
         for member in self._gossip.members():
-            self._follow(member)
+            self._sync_member(member)
             for key, value in self._gossip.state_of(member.name).items():
-                self._heard(member.name, key, value)
+                self._post_state(member.name, key, value)
 
     def on_member(self, change: MemberChanged) -> None:
         if change.member.name == self._me:
             return
-        self._met.set()
-        self._tell_waiting()
+        self._discovered.set()
+        self._wake_waiters()
         if change.new is None:
             self._forget(change.member.name)
         else:
-            self._follow(change.member)
+            self._sync_member(change.member)
 
     def on_state(self, change: StateChanged) -> None:
         if change.name == self._me:
             return
-        if change.key == CARD:
-            self._take_card(change.name, change.value)
+        if change.key == ANNOUNCEMENT_KEY:
+            self._apply_announcement(change.name, change.value)
             if (member := self._gossip.member(change.name)) is not None:
-                self._follow(member)
+                self._sync_member(member)
         else:
-            self._heard(change.name, change.key, change.value)
+            self._post_state(change.name, change.key, change.value)
 
-    def _heard(self, name: str, key: str, value: bytes | None) -> None:
-        if name != self._me and self._post and (news := heard(name, key, value)) is not None:
-            self._post(news)
+    def _post_state(self, name: str, key: str, value: bytes | None) -> None:
+        if name != self._me and self._post and (event := to_gossip_event(name, key, value)) is not None:
+            self._post(event)
 
-    def _take_card(self, name: str, value: bytes | None) -> None:
+    def _apply_announcement(self, name: str, value: bytes | None) -> None:
         if value is None:
-            self._cards.pop(name, None)
+            self._announcements.pop(name, None)
             return
         try:
-            card = _decode_card(value)
-            number = card.number if card.settled else None
-            self._peers.set_member(name, number, card.api_address, card.timelines, card.boot_epoch)
+            announcement = _decode_announcement(value)
+            number = announcement.number if announcement.settled else None
+            self._peers.set_member(
+                name, number, announcement.api_address, announcement.timelines, announcement.boot_epoch
+            )
         except (msgspec.MsgspecError, Busy) as error:
             log.warning("cannot apply a member's announcement", name=name, why=str(error))
             return
-        self._cards[name] = card
-        if card.settled:
-            self.homes.note(name, card.number, _newest(card.timelines), time.time())
+        self._announcements[name] = announcement
+        if announcement.settled:
+            self.homes.note(name, announcement.number, _newest(announcement.timelines), time.time())
         else:
             self._claimants.add(name)
-        self._tell_waiting()
+        self._wake_waiters()
 
     def _compare_number(self, other: str) -> None:
         """Two living nodes may have the same number, if each thought that the other was gone for good. The one that
@@ -245,50 +252,54 @@ class Members:
 
         A node of the first release never does.
         """
-        card = self._cards.get(other)
-        if card is None or not card.settled or card.number != self._number:
+        announcement = self._announcements.get(other)
+        if announcement is None or not announcement.settled or announcement.number != self._number:
             return
-        if not card.timelines or (card.boot_epoch, other) < (self._boot_epoch, self._me):
+        if not announcement.timelines or (announcement.boot_epoch, other) < (self._boot_epoch, self._me):
             log.warning(
-                "another node has the same number; this node will take a new one", number=card.number, other=other
+                "another node has the same number; this node will take a new one",
+                number=announcement.number,
+                other=other,
             )
-            self.outnumbered.set()
+            self.number_conflict.set()
         else:
             log.warning(
-                "another node has the same number; that node will take a new one", number=card.number, other=other
+                "another node has the same number; that node will take a new one",
+                number=announcement.number,
+                other=other,
             )
 
-    def _follow(self, member: Member) -> None:
+    def _sync_member(self, member: Member) -> None:
         name = member.name
         if name == self._me or self._post is None:
             return
-        if name not in self._cards and CARD in (state := self._gossip.state_of(name)):
-            self._take_card(name, state[CARD])
-        if (away := became(name, member.state.name, None)) is None:
-            self._follow_up(member)
+        if name not in self._announcements and ANNOUNCEMENT_KEY in (state := self._gossip.state_of(name)):
+            self._apply_announcement(name, state[ANNOUNCEMENT_KEY])
+        if (absence := to_member_event(name, member.state.name, None)) is None:
+            self._mark_up(member)
         else:
-            self._follow_away(name, away)
+            self._mark_absent(name, absence)
 
-    def _follow_up(self, member: Member) -> None:
-        card = self._cards.get(member.name)
-        if card is None or not card.settled or self._post is None:
+    def _mark_up(self, member: Member) -> None:
+        announcement = self._announcements.get(member.name)
+        if announcement is None or not announcement.settled or self._post is None:
             return
         self._compare_number(member.name)
-        if self._up.get(member.name) != card:
-            self._up[member.name] = card
-            self._post(MemberUp(member.name, card.number, card.boot_epoch, card.timelines))
-            self._appeared(member.name)
+        if self._up.get(member.name) != announcement:
+            self._up[member.name] = announcement
+            self._post(MemberUp(member.name, announcement.number, announcement.boot_epoch, announcement.timelines))
+            self._on_up(member.name)
 
-    def _follow_away(self, name: str, event: Event) -> None:
+    def _mark_absent(self, name: str, event: Event) -> None:
         self._up.pop(name, None)
         if self._post is not None:
             self._post(event)
 
     def _forget(self, name: str) -> None:
-        self._cards.pop(name, None)
+        self._announcements.pop(name, None)
         self._claimants.discard(name)
         self._peers.remove_member(name)
-        self._follow_away(name, MemberForgotten(name))
+        self._mark_absent(name, MemberForgotten(name))
 
 
 def _newest(timelines: Sequence[Timeline]) -> str:

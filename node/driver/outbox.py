@@ -30,7 +30,7 @@ DELIVER_TIMEOUT_S = 5.0
 WAITING_MAX = 10_000
 WAITING_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 4 << 20
-OWN_AT_ONCE_MAX = 32
+LOCAL_BATCH_MAX = 32
 REPLY_WAIT_S = 0.1
 """How long an answer waits for replies that are not durable yet. Later ones are sent by themselves."""
 
@@ -47,7 +47,7 @@ class _Queue(msgspec.Struct):
     messages: deque[bytes] = msgspec.field(default_factory=deque)
     size_bytes: int = 0
     draining: bool = False
-    answering: int = 0
+    responding: int = 0
 
     def put(self, message: bytes) -> None:
         self.messages.append(message)
@@ -93,30 +93,30 @@ class Outbox:
         self._wait_for_backlog = wait_for_backlog
         self._nursery = nursery
         self._queues: dict[str, _Queue] = {}
-        self._own: list[bytes] = []
+        self._local: list[bytes] = []
         peers.register(METHOD, self._deliver)
 
     def send(self, to: str, message: bytes) -> None:
         """Send soon; of what is too much for one node the oldest is dropped."""
         if to == self._peers.name:
-            if not self._own:
-                self._nursery.start_soon(self._hear_own)
-            self._own.append(message)
+            if not self._local:
+                self._nursery.start_soon(self._deliver_local)
+            self._local.append(message)
             return
         queue = self._queues.setdefault(to, _Queue())
         queue.put(message)
-        self._set_going(to, queue)
+        self._start_sending(to, queue)
 
-    async def _hear_own(self) -> None:
-        while self._own:
-            batch, self._own = self._own[:OWN_AT_ONCE_MAX], self._own[OWN_AT_ONCE_MAX:]
+    async def _deliver_local(self) -> None:
+        while self._local:
+            batch, self._local = self._local[:LOCAL_BATCH_MAX], self._local[LOCAL_BATCH_MAX:]
             self._received(self._peers.name, *batch)
-            if self._own:
+            if self._local:
                 await trio.lowlevel.checkpoint()
 
-    def _set_going(self, to: str, queue: _Queue) -> None:
+    def _start_sending(self, to: str, queue: _Queue) -> None:
         """Send what no answer takes along; forget a bag that is of no use any more."""
-        if queue.draining or queue.answering:
+        if queue.draining or queue.responding:
             return
         if queue.messages:
             queue.draining = True
@@ -127,13 +127,13 @@ class Outbox:
     async def _drain(self, to: str, queue: _Queue) -> None:
         while batch := queue.next_batch():
             try:
-                answer = await self._peers.call(to, METHOD, msgspec.msgpack.encode(batch), DELIVER_TIMEOUT_S)
-                self._receive(to, answer)
+                response = await self._peers.call(to, METHOD, msgspec.msgpack.encode(batch), DELIVER_TIMEOUT_S)
+                self._receive(to, response)
                 await self._wait_for_backlog()
             except (PeerError, Busy, InvalidValue) as error:
                 log.debug("messages not delivered", to=to, messages=len(batch), why=str(error))
         queue.draining = False
-        self._set_going(to, queue)
+        self._start_sending(to, queue)
 
     def _receive(self, sender: str, payload: bytes) -> trio.Event | None:
         try:
@@ -145,7 +145,7 @@ class Outbox:
     async def _deliver(self, sender: str, payload: bytes) -> bytes:
         replied = self._receive(sender, payload)
         await self._wait_for_backlog()
-        with self._answering(sender) as queue:
+        with self._responding(sender) as queue:
             if replied is not None:
                 with trio.move_on_after(REPLY_WAIT_S):
                     await replied.wait()
@@ -153,11 +153,11 @@ class Outbox:
             return msgspec.msgpack.encode([] if queue.draining else queue.next_batch())
 
     @contextmanager
-    def _answering(self, sender: str) -> Iterator[_Queue]:
+    def _responding(self, sender: str) -> Iterator[_Queue]:
         queue = self._queues.setdefault(sender, _Queue())
-        queue.answering += 1
+        queue.responding += 1
         try:
             yield queue
         finally:
-            queue.answering -= 1
-            self._set_going(sender, queue)
+            queue.responding -= 1
+            self._start_sending(sender, queue)

@@ -19,7 +19,7 @@ from node.driver.home_service import HomeService
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import node_number
 from scheduler import Scheduler
-from scheduler.core.records import JOBS, META, TASKS, read_table, task_key
+from scheduler.core.records import JOBS, META, TASKS, parse_task_key, read_table
 from scheduler.model.codec import encode
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import MessagesReceived
@@ -27,9 +27,9 @@ from scheduler.model.job import State
 from scheduler.model.messages import Item, Started
 from scheduler.model.task import AllocationId, TaskRecord
 
-KEPT_S = 3.0
+CACHE_S = 3.0
 """How old an answer may be: a large record takes a second to read."""
-READ_S = 8.0
+READ_TIMEOUT_S = 8.0
 
 log = logs.get("records")
 
@@ -43,25 +43,25 @@ class RecordedHomes:
         self._read = read
         self._config = config
         self._images = images
-        self._kept: dict[str, HomeService | None] = {}
-        self._one = trio.Lock()
+        self._cache: dict[str, HomeService | None] = {}
+        self._lock = trio.Lock()
 
     async def jobs_of(self, home: str) -> HomeService | None:
         """Return a home's jobs as they were moments ago; None where nobody but the home can tell."""
-        async with self._one:
-            if home not in self._kept:
-                self._kept[home] = await self._recorded(home)
-                trio.lowlevel.spawn_system_task(self._forget, home)
-            return self._kept[home]
+        async with self._lock:
+            if home not in self._cache:
+                self._cache[home] = await self._load(home)
+                trio.lowlevel.spawn_system_task(self._expire, home)
+            return self._cache[home]
 
-    async def _forget(self, home: str) -> None:
-        await trio.sleep(KEPT_S)
-        del self._kept[home]
+    async def _expire(self, home: str) -> None:
+        await trio.sleep(CACHE_S)
+        del self._cache[home]
 
-    async def _recorded(self, home: str) -> HomeService | None:
+    async def _load(self, home: str) -> HomeService | None:
         rows = None
         try:
-            with trio.move_on_after(READ_S):
+            with trio.move_on_after(READ_TIMEOUT_S):
                 rows = await self._read(home)
         except LedgerError as error:
             log.warning("cannot read the ledger of an unreachable home node", home=home, why=str(error))
@@ -76,10 +76,10 @@ class RecordedHomes:
 def _restore(machine: Scheduler, rows: Content, now: float) -> None:
     """Take over what a record has of jobs. It does not say whether an attempt runs; on other hosts it does by now."""
     machine.restore(now, time.time(), {table: rows[table] for table in (JOBS, META, TASKS) if table in rows})
-    begun: defaultdict[str, list[Item]] = defaultdict(list)
+    started: defaultdict[str, list[Item]] = defaultdict(list)
     for key, task in read_table(rows, TASKS, TaskRecord).items():
         if task.state is State.PENDING and task.node not in ("", machine.node):
-            begun[task.node].append(Started(AllocationId(*task_key(key), task.attempt)))
-    for node, items in begun.items():
+            started[task.node].append(Started(AllocationId(*parse_task_key(key), task.attempt)))
+    for node, items in started.items():
         for message in encode(items):
             machine.handle(now, MessagesReceived(node, message))

@@ -65,14 +65,14 @@ class ServiceControl:
         self._check_ports(publish, operator=operator)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
-        order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
-        return await self._home.deploy(order)
+        event = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
+        return await self._home.deploy(event)
 
-    def restart_of(self, key: str, by: str) -> DeployService:
+    def restart_event(self, key: str, by: str) -> DeployService:
         """Return the order to have new instances of what a service runs; UnknownService."""
         service, spec = self.show(key).service, self.spec_of(key)
         assert spec is not None
-        return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, again=True)
+        return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True)
 
     def show(self, key: str) -> ServiceView:
         return self.machine.service(key, trio.current_time())
@@ -117,5 +117,5 @@ class ServiceControl:
                 expected = f"A node already uses this port. Publish another one, such as {port + 8000}:{each.port}."
                 raise InvalidValue("networking.publish", f"{port}/{protocol}", expected)
             if self._ports is not None and port not in self._ports and not operator:
-                others = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
-                raise NotPermitted(f"Only operators may publish port {port} on every node. {others}")
+                allowed_text = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
+                raise NotPermitted(f"Only operators may publish port {port} on every node. {allowed_text}")

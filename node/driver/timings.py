@@ -48,13 +48,13 @@ class Timings:
         self.commits = Histogram(COMMIT_BOUNDS_S)
         self._starting: OrderedDict[AllocationId, float] = OrderedDict()
 
-    def ordered(self, now_s: float, action: Action) -> None:
+    def on_action(self, now_s: float, action: Action) -> None:
         if isinstance(action, StartContainer):
             self._starting[action.allocation.id] = now_s
             if len(self._starting) > STARTING_MAX:
                 self._starting.popitem(last=False)
 
-    def happened(self, now_s: float, event: Event) -> None:
+    def on_event(self, now_s: float, event: Event) -> None:
         """Take the times of events, to measure how long containers take to start."""
         if isinstance(event, ContainerStarted | ContainerEnded):
             since_s = self._starting.pop(event.id, None)

@@ -63,9 +63,9 @@ _decode = msgspec.msgpack.Decoder(Step).decode
 class Trend:
     """The trend of one node, or of a cluster. Steps are kept packed: a few dozen bytes each."""
 
-    def __init__(self, kept: Mapping[str, Sequence[bytes]] | None = None) -> None:
+    def __init__(self, saved: Mapping[str, Sequence[bytes]] | None = None) -> None:
         """`kept`: what `dump` returned; MsgspecError where it is damaged."""
-        self._steps = {name: deque((kept or {}).get(name, ()), span.steps) for name, span in SPANS.items()}
+        self._steps = {name: deque((saved or {}).get(name, ()), span.steps) for name, span in SPANS.items()}
         for steps in self._steps.values():
             for step in steps:
                 _decode(step)

@@ -13,14 +13,14 @@ from math import inf
 import trio
 
 from node.base import logs
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.host.inventory import Inventory, Pressure, UsageSampler, read_pressure, swap_bytes
 from node.containers.runtime.protocol import Usage
 from scheduler.model.events import Event, ResourcesMeasured, TaskUse
 from scheduler.model.resources import Resources
 
 INTERVAL_S = 2.0
-HANGS_S = 10.0
+DISK_TIMEOUT_S = 10.0
 """How long a disk may hang before the node takes no new work."""
 
 log = logs.get("measuring")
@@ -36,18 +36,18 @@ class UsageMeter:
         labels: Mapping[str, str],
         host: UsageSampler | None,
         containers: Callable[[], Mapping[str, Usage]],
-        trouble: Callable[[], str] = lambda: "",
+        check_fault: Callable[[], str] = lambda: "",
         demand: Callable[[], tuple[TaskUse, ...] | None] = lambda: None,
-        changing: Callable[[], Mapping[str, str]] = dict,
+        dynamic_labels: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._inventory = inventory
         self._labels = {**dict(inventory.labels), **labels}
-        self._changing = changing
+        self._dynamic_labels = dynamic_labels
         self._host = host
         self._containers = containers
-        self._look = trouble
-        self._trouble = trouble()
-        self._looks_since_s = inf
+        self._check_fault = check_fault
+        self._fault = check_fault()
+        self._check_started_s = inf
         self._demand = demand
         self._cpu_ns: dict[str, int] = {}
         self._sampled_s = trio.current_time()
@@ -59,21 +59,21 @@ class UsageMeter:
     async def run(self, post: Callable[[Event], None]) -> None:
         """Post a Measured at once and then every INTERVAL_S, until cancelled; what can't be measured is left out."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._look_for_trouble)
+            nursery.start_soon(self._watch_faults)
             while True:
                 try:
                     post(self.sample())
                 except OSError as error:
                     log.warning("cannot measure this node's resource usage", why=str(error))
-                await rest(INTERVAL_S)
+                await aligned_sleep(INTERVAL_S)
 
-    async def _look_for_trouble(self) -> None:
+    async def _watch_faults(self) -> None:
         """In a thread: a disk may hang, and the agent has to go on."""
         while True:
-            self._looks_since_s = trio.current_time()
-            self._trouble = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
-            self._looks_since_s = inf
-            await rest(INTERVAL_S)
+            self._check_started_s = trio.current_time()
+            self._fault = await trio.to_thread.run_sync(self._check_fault, abandon_on_cancel=True)
+            self._check_started_s = inf
+            await aligned_sleep(INTERVAL_S)
 
     def sample(self) -> ResourcesMeasured:
         """Measure once; CPU is the mean since the sample before."""
@@ -81,10 +81,10 @@ class UsageMeter:
             capacity=self._inventory.capacity,
             allocatable=self._inventory.allocatable,
             used=self._host.sample() if self._host else self._sample_containers(),
-            labels=tuple(sorted({**self._labels, **self._changing()}.items())),
-            trouble="its disk is not responding"
-            if trio.current_time() - self._looks_since_s > HANGS_S
-            else self._trouble,
+            labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
+            fault="its disk is not responding"
+            if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S
+            else self._fault,
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),
@@ -94,10 +94,10 @@ class UsageMeter:
     def _sample_containers(self) -> Resources:
         usage = self._containers()
         elapsed_s = max(trio.current_time() - self._sampled_s, 0.001)
-        burnt_ns = sum(max(0, now.cpu_ns - self._cpu_ns.get(name, 0)) for name, now in usage.items())
+        used_ns = sum(max(0, now.cpu_ns - self._cpu_ns.get(name, 0)) for name, now in usage.items())
         self._cpu_ns = {name: now.cpu_ns for name, now in usage.items()}
         self._sampled_s += elapsed_s
-        return Resources(round(burnt_ns / elapsed_s / 1e6), sum(now.memory_bytes for now in usage.values()))
+        return Resources(round(used_ns / elapsed_s / 1e6), sum(now.memory_bytes for now in usage.values()))
 
 
 def _percent(pressure: Pressure | None) -> tuple[int, ...]:

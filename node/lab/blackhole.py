@@ -17,28 +17,28 @@ BIND_TIMEOUT_S = 5.0
 RETRY_S = 0.02
 
 
-def take(kind: socket.SocketKind, host: str, port: int) -> socket.socket:
+def bind_when_free(kind: socket.SocketKind, host: str, port: int) -> socket.socket:
     """Bind a port as soon as it is free."""
-    taken = socket.socket(socket.AF_INET, kind)
-    taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    bound = socket.socket(socket.AF_INET, kind)
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     deadline = time.monotonic() + BIND_TIMEOUT_S
     while True:
         try:
-            taken.bind((host, port))
+            bound.bind((host, port))
         except OSError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(RETRY_S)
         else:
-            return taken
+            return bound
 
 
 def main(host: str, ports: list[int]) -> None:
     """Hold the ports until killed. Connections are taken by the kernel, and never answered."""
     held = []
     for port in ports:
-        held.append(take(socket.SOCK_DGRAM, host, port))
-        listening = take(socket.SOCK_STREAM, host, port)
+        held.append(bind_when_free(socket.SOCK_DGRAM, host, port))
+        listening = bind_when_free(socket.SOCK_STREAM, host, port)
         listening.listen(1)
         held.append(listening)
     signal.pause()

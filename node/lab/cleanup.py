@@ -26,61 +26,61 @@ POLL_S = 0.02
 
 def remove_all() -> list[str]:
     """Remove everything; returns what could not be removed, a line each (empty: all gone)."""
-    stop_processes([*keepers(), *etcds()])
+    stop_processes([*host_process_pids(), *etcd_pids()])
     kill_containers(layout.cgroup_root())
     names = network.namespaces() if layout.is_root() else []
-    _until_empty(lambda: set(_in_namespaces(names)), KILL_TIMEOUT_S)
+    _kill_until_gone(lambda: set(_in_namespaces(names)), KILL_TIMEOUT_S)
     for name in names:
         with contextlib.suppress(network.NetworkFailure):
             network.remove_namespace(name)
     remove_cgroups(layout.cgroup_root())
-    for folder in _folders():
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in _directories():
+        shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):
         os.removedirs(_lxc_locks().parent)
-    return list(remains())
+    return list(leftovers())
 
 
-def _folders() -> tuple[Path, ...]:
-    own = layout.data_folder(), layout.state_folder()
-    return (*own, layout.users_folder(), _lxc_locks()) if layout.is_root() else own
+def _directories() -> tuple[Path, ...]:
+    common = layout.data_directory(), layout.state_directory()
+    return (*common, layout.public_sockets_directory(), _lxc_locks()) if layout.is_root() else common
 
 
 def _lxc_locks() -> Path:
     """LXC keeps a lock for each container, below the name of the folder that the container is in."""
-    return LXC_LOCKS / str(layout.data_folder()).lstrip("/")
+    return LXC_LOCKS / str(layout.data_directory()).lstrip("/")
 
 
-def remains() -> Iterator[str]:
+def leftovers() -> Iterator[str]:
     """What a lab has left on this machine, a line each."""
-    yield from (f"process {pid}" for pid in (*keepers(), *etcds()))
+    yield from (f"process {pid}" for pid in (*host_process_pids(), *etcd_pids()))
     if layout.is_root():
         yield from (f"network namespace {name}" for name in network.namespaces())
-        yield from (f"cgroup {path}" for path in _cgroup_folders(layout.cgroup_root()))
-    yield from (f"directory {path}" for path in _folders() if path.exists())
+        yield from (f"cgroup {path}" for path in _cgroup_directories(layout.cgroup_root()))
+    yield from (f"directory {path}" for path in _directories() if path.exists())
 
 
 # The last is what the released version called hosts' first processes: its labs may still be up.
 HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.keeper"}
 
 
-def keepers(folder: str = "") -> list[int]:
+def host_process_pids(directory: str = "") -> list[int]:
     """The keepers of this lab and its relay, or the keeper of the node with this folder."""
     # The slash keeps `fofoca-lab` from meaning `fofoca-lab-tests`.
-    prefix = os.fsencode(f"{layout.data_folder()}/")
+    prefix = os.fsencode(f"{layout.data_directory()}/")
     pids = []
     for pid in _own_pids():
         words = command_line(pid)
         if HOST_PROCESSES & set(words) and any(
-            word == os.fsencode(folder) if folder else word.startswith(prefix) for word in words
+            word == os.fsencode(directory) if directory else word.startswith(prefix) for word in words
         ):
             pids.append(pid)
     return pids
 
 
-def etcds() -> list[int]:
+def etcd_pids() -> list[int]:
     """The members of this lab's etcd. Without namespaces they outlive their hosts' first processes."""
-    start = os.fsencode(f"--data-dir={layout.data_folder()}/")
+    start = os.fsencode(f"--data-dir={layout.data_directory()}/")
     return [pid for pid in _own_pids() if any(word.startswith(start) for word in command_line(pid))]
 
 
@@ -95,35 +95,35 @@ def stop_processes(roots: Iterable[int]) -> None:
     while running := descendants_of(roots) - stopped:
         _signal_all(running, signal.SIGSTOP)
         stopped |= running
-    _until_empty(lambda: {pid for pid in stopped if _is_alive(pid)}, KILL_TIMEOUT_S)
+    _kill_until_gone(lambda: {pid for pid in stopped if _is_alive(pid)}, KILL_TIMEOUT_S)
 
 
 def kill_containers(root: str) -> None:
     """Kill whatever runs in the cgroups below `root`."""
     thaw(root)
-    _until_empty(lambda: set(_members(root)), KILL_TIMEOUT_S)
+    _kill_until_gone(lambda: set(_members(root)), KILL_TIMEOUT_S)
 
 
 def thaw(root: str) -> None:
-    for folder in _cgroup_folders(root):
+    for directory in _cgroup_directories(root):
         for name, value in (("freezer.state", "THAWED"), ("cgroup.freeze", "0")):
             with contextlib.suppress(OSError):
-                write(folder / name, value)
+                write(directory / name, value)
 
 
 def remove_cgroups(root: str) -> None:
     """Remove the cgroups below `root`, deepest first; a cgroup whose last process is just going is asked again."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
-    while folders := _cgroup_folders(root):
-        for folder in folders:
+    while directories := _cgroup_directories(root):
+        for directory in directories:
             with contextlib.suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
         if time.monotonic() > deadline:
             return
         time.sleep(POLL_S)
 
 
-def _until_empty(find: Callable[[], set[int]], timeout_s: float) -> None:
+def _kill_until_gone(find: Callable[[], set[int]], timeout_s: float) -> None:
     """Kill what `find` returns until it returns nothing; new children of the killed may appear meanwhile."""
     deadline = time.monotonic() + timeout_s
     while pids := find():
@@ -157,7 +157,7 @@ def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
     wanted = set()
     for name in names:
         with contextlib.suppress(OSError):
-            wanted.add((layout.NETNS_FOLDER / name).stat().st_ino)
+            wanted.add((layout.NETNS_DIRECTORY / name).stat().st_ino)
     if not wanted:
         return
     for pid in _pids():
@@ -167,18 +167,18 @@ def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
 
 
 def _members(root: str) -> Iterator[int]:
-    for folder in _cgroup_folders(root):
+    for directory in _cgroup_directories(root):
         with contextlib.suppress(OSError):
-            yield from (int(word) for word in (folder / "cgroup.procs").read_text().split() if word != "0")
+            yield from (int(word) for word in (directory / "cgroup.procs").read_text().split() if word != "0")
 
 
-def _cgroup_folders(root: str) -> list[Path]:
+def _cgroup_directories(root: str) -> list[Path]:
     """The folders of a cgroup and all below it, deepest first, in every hierarchy of this machine; a user has none."""
-    folders: list[Path] = []
+    directories: list[Path] = []
     for hierarchy in cgroups.detect().hierarchies if layout.is_root() else ():
-        for folder, _, _ in os.walk(hierarchy.mount / root, topdown=False):
-            folders.append(Path(folder))
-    return folders
+        for directory, _, _ in os.walk(hierarchy.mount / root, topdown=False):
+            directories.append(Path(directory))
+    return directories
 
 
 def descendants(pid: int) -> set[int]:
@@ -194,10 +194,10 @@ def _pids() -> list[int]:
 
 
 def _own_pids() -> Iterator[int]:
-    mine = os.geteuid()
+    uid = os.geteuid()
     for pid in _pids():
         with contextlib.suppress(OSError):
-            if Path(f"/proc/{pid}").stat().st_uid == mine:
+            if Path(f"/proc/{pid}").stat().st_uid == uid:
                 yield pid
 
 

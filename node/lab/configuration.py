@@ -21,7 +21,7 @@ from node.lab.state import LabNode
 
 SEEDS_MAX = 3
 LOST_GRACE_S = 3.0
-MEMBER_AWAY_S = 30.0
+MEMBER_UNREACHABLE_S = 30.0
 PROBE_INTERVAL_S = 0.5
 PROBE_TIMEOUT_S = 0.25
 OWN_VOLUMES_BYTES = 4 << 30
@@ -39,20 +39,20 @@ class NodeShape:
 
 
 @dataclass(frozen=True)
-class Endpoint:
+class NodeEndpoint:
     host: str
     api_port: int
     gossip_port: int
-    door_port: int
+    gateway_port: int
     member_port: int
 
 
-def endpoints(count: int, isolated: bool) -> list[Endpoint]:
+def endpoints(count: int, isolated: bool) -> list[NodeEndpoint]:
     if isolated:
         numbers = range(1, count + 1)
-        ports = (layout.API_PORT, layout.GOSSIP_PORT, layout.DOOR_PORT, layout.MEMBER_PORT)
-        return [Endpoint(layout.underlay_address(n), *ports) for n in numbers]
-    return [Endpoint("127.0.0.1", *ports) for ports in _free_ports(count)]
+        ports = (layout.API_PORT, layout.GOSSIP_PORT, layout.GATEWAY_PORT, layout.MEMBER_PORT)
+        return [NodeEndpoint(layout.underlay_address(n), *ports) for n in numbers]
+    return [NodeEndpoint("127.0.0.1", *ports) for ports in _free_ports(count)]
 
 
 def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
@@ -62,28 +62,30 @@ def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
     ports: list[tuple[int, int, int, int]] = []
     with contextlib.ExitStack() as held:
         while len(ports) < count:
-            door = held.enter_context(socket.socket())
+            gateway = held.enter_context(socket.socket())
             api = held.enter_context(socket.socket())
             gossip = held.enter_context(socket.socket())
             datagrams = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
             member, next_member = held.enter_context(socket.socket()), held.enter_context(socket.socket())
-            door.bind(("127.0.0.1", 0))
+            gateway.bind(("127.0.0.1", 0))
             api.bind(("127.0.0.1", 0))
             gossip.bind(("127.0.0.1", 0))
             with contextlib.suppress(OSError):
                 datagrams.bind(("127.0.0.1", gossip.getsockname()[1]))
                 member.bind(("127.0.0.1", 0))
                 next_member.bind(("127.0.0.1", member.getsockname()[1] + 1))
-                ports.append(tuple(each.getsockname()[1] for each in (api, gossip, door, member)))
+                ports.append(tuple(each.getsockname()[1] for each in (api, gossip, gateway, member)))
     return ports
 
 
 def write_hosts(nodes: Iterable[LabNode]) -> None:
     """Write the /etc/hosts of all nodes: the machine's own, and theirs."""
-    path = layout.data_folder() / HOSTS
+    path = layout.data_directory() / HOSTS
     path.parent.mkdir(parents=True, exist_ok=True)
-    own = Path("/etc/hosts").read_text(errors="replace") if os.path.exists("/etc/hosts") else "127.0.0.1 localhost\n"
-    path.write_text("".join([own.rstrip("\n"), "\n", *(f"{node.host} {node.name}\n" for node in nodes)]))
+    machine_hosts = (
+        Path("/etc/hosts").read_text(errors="replace") if os.path.exists("/etc/hosts") else "127.0.0.1 localhost\n"
+    )
+    path.write_text("".join([machine_hosts.rstrip("\n"), "\n", *(f"{node.host} {node.name}\n" for node in nodes)]))
     path.chmod(0o644)
 
 
@@ -94,7 +96,12 @@ def create_key() -> None:
 
 
 def write(
-    node: LabNode, endpoint: Endpoint, all_endpoints: Sequence[Endpoint], shape: NodeShape, runtime: str, key: Path
+    node: LabNode,
+    endpoint: NodeEndpoint,
+    all_endpoints: Sequence[NodeEndpoint],
+    shape: NodeShape,
+    runtime: str,
+    key: Path,
 ) -> None:
     """Write one agent's configuration file."""
     seeds = [f"{other.host}:{other.gossip_port}" for other in all_endpoints if other != endpoint][:SEEDS_MAX]
@@ -125,18 +132,18 @@ def write(
             "address_pool6": layout.container_subnet6(node.number),
         },
         "scheduler": {"lost_grace_s": LOST_GRACE_S},
-        "ledger": {"member_port": endpoint.member_port, "member_away_s": MEMBER_AWAY_S},
+        "ledger": {"member_port": endpoint.member_port, "member_away_s": MEMBER_UNREACHABLE_S},
         "door": {
-            "listen": f"{endpoint.host}:{endpoint.door_port}",
-            "front_ends": layout.front_ends(bool(node.netns)),
+            "listen": f"{endpoint.host}:{endpoint.gateway_port}",
+            "front_ends": layout.reverse_proxies(bool(node.netns)),
             **({"catalogue": shape.catalogue} if shape.catalogue else {}),
         },
     }
     if runtime == "lxc":
-        layout.users_folder().mkdir(exist_ok=True)
-        layout.users_folder().chmod(0o755)
+        layout.public_sockets_directory().mkdir(exist_ok=True)
+        layout.public_sockets_directory().chmod(0o755)
         sections["host"] = {"socket": str(layout.users_socket(node.name)), "network": bool(node.netns)}
-        homes = layout.homes_folder()
+        homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
         sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES}
         sections["files.volumes"] = {"homes": f"{homes}:rw,create"}

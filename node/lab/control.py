@@ -20,7 +20,7 @@ from node.base.errors import ClientError
 from node.containers.images import upload
 from node.lab import administrator, cleanup, configuration, hosts, layout, network, state
 from node.lab.errors import LabFailure, LabMisuse
-from node.lab.hosts import Plan
+from node.lab.hosts import LabPlan
 from node.lab.lock import locked
 from node.lab.state import Lab
 from node.lab.status import (
@@ -32,11 +32,11 @@ from node.lab.status import (
     require_agents,
     require_on,
     running,
-    wait_until_it_answers,
-    wait_until_met,
+    wait_until_joined,
+    wait_until_responsive,
 )
 
-MEET_TIMEOUT_S = 90.0
+JOIN_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 12.0
 KILL_TIMEOUT_S = 5.0
 START_TIMEOUT_S = 20.0
@@ -44,11 +44,11 @@ IMPORT_TIMEOUT_S = 60.0
 IMAGE = "busybox"
 
 
-def up(plan: Plan, progress: Progress) -> Lab:
+def up(plan: LabPlan, progress: Progress) -> Lab:
     """Start a lab and return when all nodes see each other. On failure nothing is left behind."""
     with locked():
         _refuse_second_lab()
-        if list(cleanup.remains()):
+        if list(cleanup.leftovers()):
             progress("removing the leftovers of an earlier lab")
             _clean()
         try:
@@ -61,7 +61,7 @@ def up(plan: Plan, progress: Progress) -> Lab:
 def down(progress: Progress) -> bool:
     """Remove the lab and all its traces; False if there was none."""
     with locked():
-        if not list(cleanup.remains()):
+        if not list(cleanup.leftovers()):
             return False
         lab = state.load()
         if lab is not None:
@@ -111,14 +111,14 @@ def start(name: str) -> bool:
         if state.is_on(node):
             os.kill(node.keeper_pid, signal.SIGUSR1)
         else:
-            cleanup.stop_processes(cleanup.keepers(node.data))
+            cleanup.stop_processes(cleanup.host_process_pids(node.data))
             if lab.isolated:
                 network.remove_node(node.number)
                 network.make_node(node.number)
             Path(node.data).mkdir(mode=0o711, exist_ok=True)  # its disk may have been taken away
             node = hosts.switch_on(node)
             state.store(lab.with_node(node))
-    return wait_until_it_answers(lab, node, START_TIMEOUT_S)
+    return wait_until_responsive(lab, node, START_TIMEOUT_S)
 
 
 def cut(name: str, others: Sequence[str]) -> list[str]:
@@ -126,11 +126,11 @@ def cut(name: str, others: Sequence[str]) -> list[str]:
     with locked():
         lab = _isolated_lab()
         node = node_of(lab, name)
-        far = [node_of(lab, other) for other in others] or [other for other in lab.nodes if other != node]
-        if node in far:
+        peers = [node_of(lab, other) for other in others] or [other for other in lab.nodes if other != node]
+        if node in peers:
             raise LabMisuse(f"Cannot cut {name} off from itself.")
-        network.cut([(node.number, other.number) for other in far])
-        return [other.name for other in far]
+        network.cut([(node.number, other.number) for other in peers])
+        return [other.name for other in peers]
 
 
 def heal() -> None:
@@ -144,16 +144,16 @@ def import_busybox(lab: Lab) -> dict[str, Any] | None:
     from node.base.host.errors import HostError
     from node.containers.images.busybox import build_busybox_rootfs
 
-    folder = layout.state_folder() / IMAGE
+    directory = layout.state_directory() / IMAGE
     try:
-        build_busybox_rootfs(folder)
+        build_busybox_rootfs(directory)
     except HostError:
         return None
     try:
-        answer = agents(lab).put_stream(f"/v1/images/{IMAGE}", upload.read(folder), IMPORT_TIMEOUT_S)
+        response = agents(lab).put_stream(f"/v1/images/{IMAGE}", upload.read(directory), IMPORT_TIMEOUT_S)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
-    stored: dict[str, Any] = answer.json()
+        shutil.rmtree(directory, ignore_errors=True)
+    stored: dict[str, Any] = response.json()
     return stored
 
 
@@ -167,12 +167,12 @@ def _refuse_second_lab() -> None:
 
 
 def _clean() -> None:
-    remains = cleanup.remove_all()
-    if remains:
-        raise LabFailure("Could not remove these parts of the lab:", remains)
+    leftovers = cleanup.remove_all()
+    if leftovers:
+        raise LabFailure("Could not remove these parts of the lab:", leftovers)
 
 
-def _build(plan: Plan, progress: Progress) -> Lab:
+def _build(plan: LabPlan, progress: Progress) -> Lab:
     isolated = layout.is_root() and hosts.can_isolate()
     lab, endpoints = hosts.describe(plan, isolated)
     state.store(lab)
@@ -190,7 +190,7 @@ def _build(plan: Plan, progress: Progress) -> Lab:
         configuration.write(node, endpoint, endpoints, plan.shape, lab.runtime, layout.key_path())
         lab = lab.with_node(hosts.switch_on(node))
         state.store(lab)
-    wait_until_met(lab, MEET_TIMEOUT_S + plan.nodes, progress)
+    wait_until_joined(lab, JOIN_TIMEOUT_S + plan.nodes, progress)
     if plan.protected:
         progress("enabling high availability")
         _protect(lab)
@@ -202,7 +202,7 @@ def _build(plan: Plan, progress: Progress) -> Lab:
 
 def _protect(lab: Lab) -> None:
     try:
-        high_availability.order(agents(lab), protected=True, meanwhile=lambda: require_agents(lab.nodes))
+        high_availability.set_high_availability(agents(lab), protected=True, on_poll=lambda: require_agents(lab.nodes))
     except ClientError as error:
         require_agents(lab.nodes)
         raise LabFailure(f"Cannot enable high availability in the lab: {error}") from None

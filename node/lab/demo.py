@@ -25,7 +25,7 @@ from node.lab import cleanup, control, status
 from node.lab.configuration import NodeShape
 from node.lab.demo_tables import Board
 from node.lab.errors import LabFailure
-from node.lab.hosts import Plan
+from node.lab.hosts import LabPlan
 from node.lab.state import Lab
 
 NODES = 3
@@ -41,7 +41,7 @@ COUNT = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.2; done"
 
 
 @dataclass(frozen=True)
-class Job:
+class DemoJob:
     """A job of the tour: what it asks for, and how it is meant to end."""
 
     name: str
@@ -61,20 +61,20 @@ class Job:
 
 
 QUICK_JOBS = (
-    Job("hello", 250, 64, "sleep 3; echo hello from $(hostname)"),
-    Job("kernel", 250, 64, "sleep 4; uname -sr"),
-    Job("render-1", 1000, 256, "sleep 5; echo frame 1 done"),
-    Job("render-2", 1000, 256, "sleep 5; echo frame 2 done"),
-    Job("render-3", 1000, 256, "sleep 5; echo frame 3 done"),
-    Job("typo", 100, 32, "sleep 2; echo no such thing; exit 3", exit_code=3),
-    Job("index", 500, 512, "sleep 4; seq 1 100000 | sort -r | md5sum | cut -c 1-12"),
-    Job("train", 1500, 700, "sleep 6; echo accuracy 0.93"),
-    Job("count", 250, 64, "sleep 3; seq 1 1000 | wc -l"),
-    Job("date", 100, 32, "sleep 2; date -u +%A"),
-    Job("primes", 500, 64, "sleep 3; factor 1234567890 2>/dev/null || echo 2 3 3 5 3607 3803"),
-    Job("backup", 500, 128, "sleep 4; echo 42 files kept"),
+    DemoJob("hello", 250, 64, "sleep 3; echo hello from $(hostname)"),
+    DemoJob("kernel", 250, 64, "sleep 4; uname -sr"),
+    DemoJob("render-1", 1000, 256, "sleep 5; echo frame 1 done"),
+    DemoJob("render-2", 1000, 256, "sleep 5; echo frame 2 done"),
+    DemoJob("render-3", 1000, 256, "sleep 5; echo frame 3 done"),
+    DemoJob("typo", 100, 32, "sleep 2; echo no such thing; exit 3", exit_code=3),
+    DemoJob("index", 500, 512, "sleep 4; seq 1 100000 | sort -r | md5sum | cut -c 1-12"),
+    DemoJob("train", 1500, 700, "sleep 6; echo accuracy 0.93"),
+    DemoJob("count", 250, 64, "sleep 3; seq 1 1000 | wc -l"),
+    DemoJob("date", 100, 32, "sleep 2; date -u +%A"),
+    DemoJob("primes", 500, 64, "sleep 3; factor 1234567890 2>/dev/null || echo 2 3 3 5 3607 3803"),
+    DemoJob("backup", 500, 128, "sleep 4; echo 42 files kept"),
 )
-STEADY_JOBS = tuple(Job(f"steady-{number}", 800, 400, COUNT) for number in (1, 2, 3))
+STEADY_JOBS = tuple(DemoJob(f"steady-{number}", 800, 400, COUNT) for number in (1, 2, 3))
 
 
 def run(runtime: str) -> None:
@@ -94,7 +94,7 @@ class Tour:
         self._console = console
         self._live = live
         self._print_interval_s = print_interval_s
-        self._began = time.monotonic()
+        self._started_s = time.monotonic()
         self._steps = 0
         self._image = ""
 
@@ -108,14 +108,14 @@ class Tour:
             self._lose_agent(lab, steady)
             self._lose_host(lab, steady)
         finally:
-            self._say("Remove the lab")
+            self._print_step("Remove the lab")
             control.down(lambda text: None)
-        self._leave_no_trace()
+        self._verify_cleanup()
 
     def _start_lab(self, runtime: str) -> Lab:
-        self._say(f"Start {NODES} nodes on this machine")
+        self._print_step(f"Start {NODES} nodes on this machine")
         with self._console.status("starting") if self._live else nullcontext():
-            lab = control.up(Plan(nodes=NODES, runtime=runtime, shape=SHAPE, image=False), lambda text: None)
+            lab = control.up(LabPlan(nodes=NODES, runtime=runtime, shape=SHAPE, image=False), lambda text: None)
         if lab.isolated and lab.runtime != "process":
             self._note("each node has its own network, processes and mounts, and tasks run in LXC containers")
         else:
@@ -123,8 +123,8 @@ class Tour:
         return lab
 
     def _import_image(self, lab: Lab) -> None:
-        self._say("Import an image")
-        began = time.monotonic()
+        self._print_step("Import an image")
+        started_s = time.monotonic()
         image = control.import_busybox(lab)
         if image is None:
             if lab.runtime != "process":
@@ -132,12 +132,12 @@ class Tour:
             self._note("no static busybox found, but plain processes need no image")
             return
         self._image = control.IMAGE
-        spent_ms = (time.monotonic() - began) * 1000
+        spent_ms = (time.monotonic() - started_s) * 1000
         self._note(f"{image['name']}: {image['size_bytes'] / 1e6:.1f} MB, {image['digest'][:19]}, in {spent_ms:.0f} ms")
         self._note("other nodes fetch the image when they need it")
 
     def _share_work(self, lab: Lab) -> None:
-        self._say(f"Submit {len(QUICK_JOBS)} jobs through different nodes")
+        self._print_step(f"Submit {len(QUICK_JOBS)} jobs through different nodes")
         board = Board(status.agents(lab))
         for number, job in enumerate(QUICK_JOBS):
             board.watch(job.name, f"n{number % NODES + 1}", submit(lab, number, job.name, job.body(self._image)))
@@ -145,16 +145,16 @@ class Tour:
         board.fetch_outputs()
         self._console.print(board.results())
         for job in QUICK_JOBS:
-            ended = board.task(job.name)
-            if ended["exit_code"] != job.exit_code:
+            task = board.task(job.name)
+            if task["exit_code"] != job.exit_code:
                 raise LabFailure(
-                    f"Job {job.name} exited with code {ended['exit_code']} ({ended['reason']}), but {job.exit_code} "
+                    f"Job {job.name} exited with code {task['exit_code']} ({task['reason']}), but {job.exit_code} "
                     "was expected."
                 )
         self._note("exit codes and output were collected from all nodes (one job fails on purpose)")
 
     def _start_steady(self, lab: Lab) -> Board:
-        self._say(f"Start {len(STEADY_JOBS)} jobs that count indefinitely")
+        self._print_step(f"Start {len(STEADY_JOBS)} jobs that count indefinitely")
         board = Board(status.agents(lab))
         for job in STEADY_JOBS:
             # All have n1 as their home, which stays: the home of a job watches over it.
@@ -163,26 +163,26 @@ class Tour:
         return board
 
     def _lose_agent(self, lab: Lab, board: Board) -> None:
-        name, victim = _someone_away_from_home(board)
-        self._say(f"Kill the agent of {victim} with SIGKILL")
+        name, victim = _find_remote_job(board)
+        self._print_step(f"Kill the agent of {victim} with SIGKILL")
         before = self._wait_for_count(board, name, 0)
         pids = counting_processes(lab, victim)
         control.kill_agent(victim)
         time.sleep(1.5)
         if not pids or counting_processes(lab, victim) != pids:
             raise LabFailure(f"The containers on {victim} did not survive the loss of their agent.")
-        self._note(f"the agent is down, but counting continues in {_listed(pids)}")
+        self._note(f"the agent is down, but counting continues in {_format_pids(pids)}")
         control.start(victim)
-        status.wait_until_met(lab, MOVE_TIMEOUT_S, lambda text: None)
+        status.wait_until_joined(lab, MOVE_TIMEOUT_S, lambda text: None)
         after = self._wait_for_count(board, name, before)
         if counting_processes(lab, victim) != pids or board.task(name)["attempt"] != 1:
             raise LabFailure(f"The new agent disturbed the containers on {victim}.")
         self._note(f"the new agent adopted the containers: {name} counted from {before} to {after} without a restart")
 
     def _lose_host(self, lab: Lab, board: Board) -> None:
-        name, victim = _someone_away_from_home(board)
+        name, victim = _find_remote_job(board)
         moving = [each for each in board.names() if board.task(each)["node"] == victim]
-        self._say(f"Simulate a power failure on {victim}: link, agent and containers stop at once")
+        self._print_step(f"Simulate a power failure on {victim}: link, agent and containers stop at once")
         control.kill_host(victim)
         self._show(
             board,
@@ -195,14 +195,14 @@ class Tour:
             self._note(f"{each} restarted on {task['node']} as attempt {task['attempt']}")
         self._wait_for_count(board, name, 0)
 
-    def _leave_no_trace(self) -> None:
-        remains = list(cleanup.remains())
-        if remains:
-            raise LabFailure("Could not remove these parts of the lab:", remains)
+    def _verify_cleanup(self) -> None:
+        leftovers = list(cleanup.leftovers())
+        if leftovers:
+            raise LabFailure("Could not remove these parts of the lab:", leftovers)
         self._note("no process, namespace, cgroup, mount or file is left")
-        self._console.print(f"\n[bold]That was Fofoca[/bold], in {time.monotonic() - self._began:.0f} seconds.")
+        self._console.print(f"\n[bold]That was Fofoca[/bold], in {time.monotonic() - self._started_s:.0f} seconds.")
 
-    def _say(self, text: str) -> None:
+    def _print_step(self, text: str) -> None:
         self._steps += 1
         self._console.print(f"\n[bold cyan]{self._steps}.[/] [bold]{text}[/]")
 
@@ -214,12 +214,12 @@ class Tour:
         deadline = time.monotonic() + timeout_s
         with self._screen(board) as refresh:
             while True:
-                board.look()
+                board.refresh()
                 refresh()
                 if done():
                     return
                 if time.monotonic() > deadline:
-                    raise LabFailure(f"Timed out after {timeout_s:g} s waiting for {awaited}.", board.troubles())
+                    raise LabFailure(f"Timed out after {timeout_s:g} s waiting for {awaited}.", board.problems())
                 time.sleep(TICK_S)
 
     @contextmanager
@@ -233,13 +233,13 @@ class Tour:
         # The first picture is worth a look when things have begun to move.
         next_at = time.monotonic() + FIRST_PRINT_S
 
-        def now_and_then() -> None:
+        def print_periodically() -> None:
             nonlocal next_at
             if time.monotonic() >= next_at and board.has_changed():
                 next_at = time.monotonic() + self._print_interval_s
                 self._console.print(board.render())
 
-        yield now_and_then
+        yield print_periodically
 
     def _wait_for_count(self, board: Board, name: str, more_than: int) -> int:
         """What a counting job counts now; it must be past `more_than`."""
@@ -250,7 +250,7 @@ class Tour:
                 return count
             if time.monotonic() > deadline:
                 raise LabFailure(
-                    f"Job {name} stopped counting: it is at {count} and was at {more_than}.", board.troubles()
+                    f"Job {name} stopped counting: it is at {count} and was at {more_than}.", board.problems()
                 )
             time.sleep(TICK_S)
 
@@ -271,18 +271,18 @@ def counting_processes(lab: Lab, name: str) -> list[int]:
     return sorted(pid for pid in cleanup.descendants(node.keeper_pid) if script in cleanup.command_line(pid)[2:3])
 
 
-def _someone_away_from_home(board: Board) -> tuple[str, str]:
+def _find_remote_job(board: Board) -> tuple[str, str]:
     """A job that runs on another node than its home, and that node."""
     for name in board.names():
         node = board.task(name)["node"]
         if node and node != "n1":
             return name, node
-    raise LabFailure("No job is running on a node other than its home node.", board.troubles())
+    raise LabFailure("No job is running on a node other than its home node.", board.problems())
 
 
 def _runs_elsewhere(task: dict[str, Any], lost: str) -> bool:
     return task["state"] == "running" and task["node"] not in ("", lost) and task["attempt"] > 1
 
 
-def _listed(pids: Sequence[int]) -> str:
+def _format_pids(pids: Sequence[int]) -> str:
     return f"process {pids[0]}" if len(pids) == 1 else "processes " + ", ".join(str(pid) for pid in pids)

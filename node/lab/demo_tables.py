@@ -33,25 +33,25 @@ STATE_STYLES = {
     "down": "yellow",
 }
 REPORTING_STATES = ("alive", "suspect")
-NOTHING: dict[str, Any] = {"state": "pending", "node": "", "attempt": 0, "exit_code": None, "reason": ""}
+PLACEHOLDER_TASK: dict[str, Any] = {"state": "pending", "node": "", "attempt": 0, "exit_code": None, "reason": ""}
 
 
 @dataclass
-class _Watched:
+class _WatchedJob:
     via: str
     id: int
     job: dict[str, Any] = field(default_factory=dict)
     output: str = ""
 
     @property
-    def word(self) -> str:
+    def display_state(self) -> str:
         """The task's state; one that has a node and does not run yet is starting there."""
         task = self.task
         return "starting" if task["state"] == "pending" and task["node"] else str(task["state"])
 
     @property
     def task(self) -> dict[str, Any]:
-        tasks = self.job.get("tasks") or [NOTHING]
+        tasks = self.job.get("tasks") or [PLACEHOLDER_TASK]
         return dict(tasks[0])
 
 
@@ -60,14 +60,14 @@ class Board:
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
-        self._jobs: dict[str, _Watched] = {}
+        self._jobs: dict[str, _WatchedJob] = {}
         self._nodes: list[dict[str, Any]] = []
         self._shown: object = None
 
     def watch(self, name: str, via: str, job_id: int) -> None:
-        self._jobs[name] = _Watched(via, job_id)
+        self._jobs[name] = _WatchedJob(via, job_id)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         with contextlib.suppress(AgentUnreachable, ApiProblem):
             self._nodes = self._agents.get("/v1/nodes").json()
         for watched in self._jobs.values():
@@ -85,10 +85,10 @@ class Board:
 
     def has_changed(self) -> bool:
         """Whether there is news since the last call."""
-        picture = [(watched.word, watched.task["node"]) for watched in self._jobs.values()]
-        picture += [(node["state"], str(node["committed"])) for node in self._nodes]
-        changed = picture != self._shown
-        self._shown = picture
+        snapshot = [(watched.display_state, watched.task["node"]) for watched in self._jobs.values()]
+        snapshot += [(node["state"], str(node["committed"])) for node in self._nodes]
+        changed = snapshot != self._shown
+        self._shown = snapshot
         return changed
 
     def fetch_outputs(self) -> None:
@@ -104,7 +104,7 @@ class Board:
         lines = self._output(watched).split("\n")[:-1]
         return int(lines[-1]) if lines and lines[-1].isdigit() else 0
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """A line for each job that is not as it should be, with the cluster's own reason."""
         lines = []
         for name, watched in self._jobs.items():
@@ -126,12 +126,12 @@ class Board:
             table.add_row(name, watched.task["node"], Text(str(code), style), _shortened(watched.output.strip()))
         return Padding(table, (0, 0, 0, 3))
 
-    def _output(self, watched: _Watched) -> str:
+    def _output(self, watched: _WatchedJob) -> str:
         try:
-            answer = self._agents.get(f"/v1/jobs/{watched.id}/logs", task=0, stream="stdout")
+            response = self._agents.get(f"/v1/jobs/{watched.id}/logs", task=0, stream="stdout")
         except (AgentUnreachable, ApiProblem):
             return ""
-        return answer.body.decode(errors="replace")
+        return response.body.decode(errors="replace")
 
     def _node_table(self) -> Table:
         table = _table(["node", "state", "cpu", "memory", "tasks"])
@@ -154,7 +154,7 @@ class Board:
                 name,
                 str(watched.id),
                 watched.via,
-                Text(watched.word, STATE_STYLES.get(watched.word, "")),
+                Text(watched.display_state, STATE_STYLES.get(watched.display_state, "")),
                 task["node"],
                 str(task["attempt"] or ""),
             )

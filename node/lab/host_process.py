@@ -64,21 +64,21 @@ def _mount(source: str, target: str, kind: str | None, flags: int) -> None:
     )
 
 
-def take_name(folder: Path, propagation: int = MS_SLAVE) -> None:
+def set_node_identity(directory: Path, propagation: int = MS_SLAVE) -> None:
     """Give this process a node's name, and the names of all nodes. `folder`: the node's; `hosts` beside it has them."""
     _check(_libc.unshare(CLONE_NEWNS | CLONE_NEWUTS), "unshare")
     _mount("none", "/", None, MS_REC | propagation)
-    name = folder.name.encode()
+    name = directory.name.encode()
     _check(_libc.sethostname(name, len(name)), "sethostname")
-    hosts = folder.with_name(HOSTS)
+    hosts = directory.with_name(HOSTS)
     if hosts.exists() and os.path.exists("/etc/hosts"):
         _mount(str(hosts), "/etc/hosts", None, MS_BIND)
 
 
-def _private_mounts(folder: Path) -> None:
+def _private_mounts(directory: Path) -> None:
     """A /proc of this process namespace, and a /sys of this network namespace with the machine's cgroups in it."""
-    take_name(folder, MS_PRIVATE)
-    aside = folder / "cgroup"
+    set_node_identity(directory, MS_PRIVATE)
+    aside = directory / "cgroup"
     aside.mkdir(exist_ok=True)
     _mount("/sys/fs/cgroup", str(aside), None, MS_BIND | MS_REC)
     _mount("sysfs", "/sys", "sysfs", 0)
@@ -147,26 +147,26 @@ class HostProcess:
     def _start_agent(self) -> None:
         pid = os.fork()
         if pid == 0:
-            _become_agent(self._command, self._agent_output)
+            _exec_agent(self._command, self._agent_output)
         self._agent_pid = pid
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._agent_pid:
+            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
+                if reaped[0] == self._agent_pid:
                     self._agent_pid = 0
-                    self._note(f"the agent exited: {_ending(ended[1])}")
+                    self._note(f"the agent exited: {_describe_exit(reaped[1])}")
 
     def _note(self, text: str) -> None:
         self._log.write(f"host process: {text}\n".encode())
 
 
-def _ending(status: int) -> str:
+def _describe_exit(status: int) -> str:
     code = os.waitstatus_to_exitcode(status)
     return f"signal {-code}" if code < 0 else f"exit code {code}"
 
 
-def _become_agent(command: list[str], output: int) -> None:
+def _exec_agent(command: list[str], output: int) -> None:
     """In the child: a session of its own, output to the keeper's pipe, default signals, then the agent. Does not
     return.
     """
@@ -188,14 +188,14 @@ def detach() -> None:
     """Leave nothing of the starter's behind: its terminal, its folder, its standard files."""
     os.setsid()
     os.chdir("/")
-    nothing = os.open("/dev/null", os.O_RDWR)
+    null_fd = os.open("/dev/null", os.O_RDWR)
     for descriptor in (0, 1, 2):
-        os.dup2(nothing, descriptor)
-    os.close(nothing)
+        os.dup2(null_fd, descriptor)
+    os.close(null_fd)
 
 
 def main(arguments: list[str]) -> int:
-    netns, folder, log, command = arguments[0], Path(arguments[1]), Path(arguments[2]), arguments[3:]
+    netns, directory, log, command = arguments[0], Path(arguments[1]), Path(arguments[2]), arguments[3:]
     isolated = netns != "-"
     if isolated:
         enter_network(netns)
@@ -205,27 +205,27 @@ def main(arguments: list[str]) -> int:
     pid = os.fork()
     if pid:
         os.close(report)
-        trouble = b"".join(iter(lambda: os.read(ready, 4096), b""))
-        if trouble:
-            sys.stderr.write(trouble.decode(errors="replace") + "\n")
+        error_output = b"".join(iter(lambda: os.read(ready, 4096), b""))
+        if error_output:
+            sys.stderr.write(error_output.decode(errors="replace") + "\n")
             return 1
         print(pid)
         return 0
     try:
         if isolated:
-            _private_mounts(folder)
+            _private_mounts(directory)
             Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         else:
             _check(_libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), "prctl")
         os.umask(0o022)
-        keeper = HostProcess(command, log)
+        host_process = HostProcess(command, log)
     except OSError as error:
         os.write(report, str(error).encode())
         os._exit(1)
     os.close(ready)
     os.close(report)
     detach()
-    keeper.run()
+    host_process.run()
     return 0
 
 

@@ -14,11 +14,11 @@ from node.base.errors import InvalidValue
 NODES_MAX = 200
 API_PORT = 8642
 GOSSIP_PORT = 7946
-DOOR_PORT = 8650
+GATEWAY_PORT = 8650
 MEMBER_PORT = 7947
 FABRIC_BRIDGE = "fab0"
 CONTAINERS_BRIDGE = "br0"
-NETNS_FOLDER = Path("/run/netns")
+NETNS_DIRECTORY = Path("/run/netns")
 LAB_NAME = re.compile(r"[a-z][a-z0-9]{0,11}", re.ASCII)
 SOCKET_PATH_BYTES_MAX = 107  # sun_path less its closing zero
 
@@ -35,60 +35,60 @@ def lab_name() -> str:
     return name
 
 
-def own_name() -> str:
+def resource_name() -> str:
     """`fofoca-lab`, or `fofoca-lab-NAME`: folders and cgroups are called so."""
     return f"fofoca-lab-{lab_name()}" if lab_name() else "fofoca-lab"
 
 
-def state_folder() -> Path:
+def state_directory() -> Path:
     """Holds lab.json. For root it is gone after a reboot, as the namespaces are."""
-    return Path("/run") / own_name() if is_root() else _user_folder()
+    return Path("/run") / resource_name() if is_root() else _user_directory()
 
 
 def key_path() -> Path:
     """The cluster's keys, one file for all nodes."""
-    return state_folder() / "cluster.key"
+    return state_directory() / "cluster.key"
 
 
-def data_folder() -> Path:
+def data_directory() -> Path:
     """Holds one folder a node: its disk."""
-    return Path("/var/lib") / own_name() if is_root() else _user_folder() / "nodes"
+    return Path("/var/lib") / resource_name() if is_root() else _user_directory() / "nodes"
 
 
-def homes_folder() -> Path:
+def homes_directory() -> Path:
     """Holds users' homes, the same ones on all nodes, as shared storage would."""
-    return data_folder() / "homes"
+    return data_directory() / "homes"
 
 
-def users_folder() -> Path:
+def public_sockets_directory() -> Path:
     """Holds one folder a node, with its socket for all users of this machine: what else a lab has is closed to them."""
-    return Path("/run") / f"{own_name()}.users"
+    return Path("/run") / f"{resource_name()}.users"
 
 
 def users_socket(name: str) -> Path:
-    return users_folder() / name / "api.sock"
+    return public_sockets_directory() / name / "api.sock"
 
 
 def cgroup_root() -> str:
     """Below it, in every hierarchy, each node has a cgroup of its name."""
-    return own_name()
+    return resource_name()
 
 
 def lock_path() -> Path:
-    folder = state_folder()
-    return folder.with_name(folder.name + ".lock")
+    directory = state_directory()
+    return directory.with_name(directory.name + ".lock")
 
 
-def _user_folder() -> Path:
+def _user_directory() -> Path:
     base = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser())
-    folder = base / own_name()
-    longest = folder / "nodes" / f"n{NODES_MAX}" / "run" / "api.sock"
+    directory = base / resource_name()
+    longest = directory / "nodes" / f"n{NODES_MAX}" / "run" / "api.sock"
     if len(os.fsencode(longest)) > SOCKET_PATH_BYTES_MAX:
         # A unix socket's path is short; a home directory's need not be.
         import tempfile  # not at the top: it weighs more than all of this module, and every command loads it
 
-        return Path(tempfile.gettempdir()) / f"{own_name()}-{os.geteuid()}"
-    return folder
+        return Path(tempfile.gettempdir()) / f"{resource_name()}-{os.geteuid()}"
+    return directory
 
 
 def node_name(number: int) -> str:
@@ -121,7 +121,7 @@ def underlay_address(number: int) -> str:
     return f"10.78.0.{number}"
 
 
-def front_ends(isolated: bool) -> list[str]:
+def reverse_proxies(isolated: bool) -> list[str]:
     """The networks whose requests at the lab's doors count as a front end's: the nodes' own."""
     return ["10.78.0.0/24"] if isolated else ["127.0.0.0/8"]
 

@@ -20,7 +20,7 @@ def locked() -> Iterator[None]:
     descriptor = _take_lock(path)
     try:
         yield
-        if not layout.state_folder().exists():
+        if not layout.state_directory().exists():
             path.unlink(missing_ok=True)
     finally:
         os.close(descriptor)

@@ -68,14 +68,14 @@ def remove_node(number: int) -> None:
 
 
 def remove_namespace(name: str) -> None:
-    if (layout.NETNS_FOLDER / name).exists():
+    if (layout.NETNS_DIRECTORY / name).exists():
         _ip("netns", "del", name)
 
 
 def namespaces() -> list[str]:
-    if not layout.NETNS_FOLDER.is_dir():
+    if not layout.NETNS_DIRECTORY.is_dir():
         return []
-    return sorted(entry.name for entry in layout.NETNS_FOLDER.iterdir() if layout.is_namespace(entry.name))
+    return sorted(entry.name for entry in layout.NETNS_DIRECTORY.iterdir() if layout.is_namespace(entry.name))
 
 
 def cut(pairs: Iterable[tuple[int, int]]) -> None:
@@ -86,10 +86,10 @@ def cut(pairs: Iterable[tuple[int, int]]) -> None:
         f"add chain {TABLE} forward {{ type filter hook forward priority 0; policy accept; }}",
     ]
     for one, two in pairs:
-        here, there = layout.fabric_port(one), layout.fabric_port(two)
+        first_port, second_port = layout.fabric_port(one), layout.fabric_port(two)
         lines += [
-            f'add rule {TABLE} forward iifname "{here}" oifname "{there}" drop',
-            f'add rule {TABLE} forward iifname "{there}" oifname "{here}" drop',
+            f'add rule {TABLE} forward iifname "{first_port}" oifname "{second_port}" drop',
+            f'add rule {TABLE} forward iifname "{second_port}" oifname "{first_port}" drop',
         ]
     _nft(lines)
 

@@ -24,7 +24,7 @@ from node.lab.host_process import detach, enter_network, set_network
 
 LABS_MAX = 256
 BACKLOG = 64
-PORTS = (layout.API_PORT, layout.DOOR_PORT)
+PORTS = (layout.API_PORT, layout.GATEWAY_PORT)
 CONNECT_TIMEOUT_S = 10.0
 
 Listeners = dict[tuple[int, int], socket.socket]
@@ -33,14 +33,14 @@ Listeners = dict[tuple[int, int], socket.socket]
 
 def bind(nodes: int) -> tuple[str, Listeners]:
     """Take the first free addresses, all or none; OSError if every lab's are taken."""
-    trouble: OSError | None = None
+    last_error: OSError | None = None
     for lab in range(LABS_MAX):
         prefix = f"{layout.LOOPBACKS}.{lab}"
         try:
             return prefix, _bind_all(prefix, nodes)
         except OSError as error:
-            trouble = error
-    raise trouble or OSError("No loopback address is free.")
+            last_error = error
+    raise last_error or OSError("No loopback address is free.")
 
 
 def _bind_all(prefix: str, nodes: int) -> Listeners:
@@ -56,7 +56,7 @@ def _bind_all(prefix: str, nodes: int) -> Listeners:
     return listeners
 
 
-def socket_inside(number: int, own: int) -> socket.socket:
+def socket_inside(number: int, original_netns: int) -> socket.socket:
     """Make a socket of a node's network; `own`: this process's, to which it returns. OSError if the node is off."""
     enter_network(layout.namespace(layout.node_name(number)))
     try:
@@ -64,32 +64,32 @@ def socket_inside(number: int, own: int) -> socket.socket:
         inside.setblocking(False)
         return inside
     finally:
-        set_network(own)
+        set_network(original_netns)
 
 
 async def _serve(listeners: Listeners) -> None:
-    own = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    original_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     async with trio.open_nursery() as nursery:
         for (number, port), listener in listeners.items():
             accepting = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
-            nursery.start_soon(trio.serve_listeners, partial(_relay, number, port, own), [accepting])
+            nursery.start_soon(trio.serve_listeners, partial(_relay, number, port, original_netns), [accepting])
 
 
-async def _relay(number: int, port: int, own: int, outside: trio.SocketStream) -> None:
+async def _relay(number: int, port: int, original_netns: int, outside: trio.SocketStream) -> None:
     """Carry bytes both ways until both sides have ended, or one has broken off."""
     with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
-        inner = trio.socket.from_stdlib_socket(socket_inside(number, own))
+        inner = trio.socket.from_stdlib_socket(socket_inside(number, original_netns))
         with inner:
             await inner.bind(("127.0.0.1", 0))
             with trio.fail_after(CONNECT_TIMEOUT_S):
                 await inner.connect((layout.underlay_address(number), port))
             inside = trio.SocketStream(inner)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_carry, outside, inside, nursery.cancel_scope)
-                nursery.start_soon(_carry, inside, outside, nursery.cancel_scope)
+                nursery.start_soon(_copy, outside, inside, nursery.cancel_scope)
+                nursery.start_soon(_copy, inside, outside, nursery.cancel_scope)
 
 
-async def _carry(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
+async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
     try:
         async for data in source:
             await target.send_all(data)

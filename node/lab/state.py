@@ -36,7 +36,7 @@ class LabNode(NamedTuple):
         return f"http://{self.host}:{self.api_port}"
 
     @property
-    def door_url(self) -> str:
+    def gateway_url(self) -> str:
         """Where its request door listens, for the lab's nodes."""
         return f"http://{self.host}:{self.door_port}"
 
@@ -46,7 +46,7 @@ class LabNode(NamedTuple):
         return f"http://{self.loopback}:{self.api_port}" if self.loopback else ""
 
     @property
-    def outer_door_url(self) -> str:
+    def outer_gateway_url(self) -> str:
         """Where this machine's shell reaches its request door, "" if it can't."""
         return f"http://{self.loopback}:{self.door_port}" if self.loopback else ""
 
@@ -66,7 +66,7 @@ class Lab(NamedTuple):
 
 
 def path() -> Path:
-    return layout.state_folder() / "lab.json"
+    return layout.state_directory() / "lab.json"
 
 
 def load() -> Lab | None:

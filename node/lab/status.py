@@ -15,9 +15,9 @@ from node.lab.errors import LabFailure, LabMisuse
 from node.lab.state import Lab, LabNode
 
 POLL_S = 0.1
-ASK_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 LOG_LINES_SHOWN = 8
-GONE_S = 1.0
+EXITED_AFTER_S = 1.0
 """How long an agent must be missing to count as ended."""
 Progress = Callable[[str], None]
 
@@ -52,8 +52,8 @@ def first_on(lab: Lab) -> LabNode:
 
 def agents(lab: Lab) -> Agents:
     """All agents of the lab that are switched on, as the lab's administrator."""
-    places = [parse_address(f"unix://{node.api_socket}") for node in lab.nodes if state.is_on(node)]
-    return Agents(places, lab.token)
+    addresses = [parse_address(f"unix://{node.api_socket}") for node in lab.nodes if state.is_on(node)]
+    return Agents(addresses, lab.token)
 
 
 def agent_of(lab: Lab, node: LabNode) -> Agents:
@@ -63,10 +63,10 @@ def agent_of(lab: Lab, node: LabNode) -> Agents:
 def view_of(lab: Lab, node: LabNode) -> list[dict[str, Any]] | None:
     """What one node's agent says of all nodes; None where it does not answer."""
     try:
-        answer = agent_of(lab, node).get("/v1/nodes", read_timeout_s=ASK_TIMEOUT_S).json()
+        response = agent_of(lab, node).get("/v1/nodes", read_timeout_s=REQUEST_TIMEOUT_S).json()
     except (AgentUnreachable, ApiProblem, ValueError):
         return None
-    return answer if isinstance(answer, list) else None
+    return response if isinstance(response, list) else None
 
 
 def agent_pid(node: LabNode) -> int:
@@ -86,11 +86,11 @@ def last_log_lines(node: LabNode, count: int = LOG_LINES_SHOWN) -> list[str]:
 def require_agents(nodes: Iterable[LabNode]) -> None:
     """Raise LabFailure with the end of its log if the agent of one of these has ended."""
     for node in nodes:
-        if _has_ended(node):
+        if _has_exited(node):
             raise LabFailure(f"The agent of {node.name} exited. Its log {node.log} ends with:", last_log_lines(node))
 
 
-def wait_until_met(lab: Lab, timeout_s: float, progress: Progress) -> None:
+def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
     """Return when every node sees every other alive. Raises LabFailure with the log of a node that does not."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -108,20 +108,20 @@ def wait_until_met(lab: Lab, timeout_s: float, progress: Progress) -> None:
         time.sleep(POLL_S)
 
 
-def wait_until_it_answers(lab: Lab, node: LabNode, timeout_s: float) -> bool:
+def wait_until_responsive(lab: Lab, node: LabNode, timeout_s: float) -> bool:
     """Return whether a node that was started answers, as soon as that is known."""
     deadline_s = time.monotonic() + timeout_s
     seen_s = time.monotonic()
     while view_of(lab, node) is None:
         now_s = time.monotonic()
         seen_s = now_s if agent_pid(node) else seen_s
-        if now_s > deadline_s or now_s - seen_s > GONE_S:
+        if now_s > deadline_s or now_s - seen_s > EXITED_AFTER_S:
             return False
         time.sleep(POLL_S)
     return True
 
 
-def _has_ended(node: LabNode) -> bool:
+def _has_exited(node: LabNode) -> bool:
     if agent_pid(node):
         return False
     # A process that is just replacing its program has no command line for a moment.

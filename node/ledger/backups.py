@@ -10,11 +10,11 @@ from typing import TypeAlias
 import trio
 
 from node.base.errors import DiskFull
-from node.ledger.origin import Origin, origin
+from node.ledger.origin import LedgerOrigin, origin
 from node.ledger.protocol import LedgerFull
 
 CHUNK_BYTES = 1 << 20
-CopyLedger: TypeAlias = Callable[[Path, Origin], Awaitable[None]]
+CopyLedger: TypeAlias = Callable[[Path, LedgerOrigin], Awaitable[None]]
 
 
 class LedgerBackups:
@@ -27,11 +27,11 @@ class LedgerBackups:
         self._home = home
         self._cluster = cluster
         self._path.unlink(missing_ok=True)  # an agent was killed while it made one
-        self._one = trio.Lock()
+        self._lock = trio.Lock()
 
     async def make(self) -> AsyncGenerator[bytes, None]:
         """Copy the ledger as it is now, and return its bytes. DiskFull, LedgerError."""
-        async with self._one:
+        async with self._lock:
             try:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))
                 file_fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from node.base.config.ledger import LedgerSection
-from node.ledger.home_record import HomeRecord, Place, is_same
+from node.ledger.home_record import HomeRecord, RecordLocator, is_same_location
 from node.ledger.origin import origin
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import BadRow, find_bad_rows
@@ -22,7 +22,7 @@ from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Delete
 
 if TYPE_CHECKING:
-    from node.ledger.etcd.client import EtcdAccess, EtcdGateway
+    from node.ledger.etcd.client import EtcdAccess, EtcdClient
     from node.ledger.etcd.ledger import EtcdLedger
 
 
@@ -34,28 +34,28 @@ class RecordOwner(msgspec.Struct, frozen=True, kw_only=True):
     node: str
 
     @property
-    def stand_in(self) -> bool:
+    def is_failover(self) -> bool:
         return self.home != self.node
 
 
-class ConfiguredPlace:
+class ConfiguredLocator:
     """Where a configuration says that a home's record belongs; it does not change while an agent runs."""
 
     def __init__(self, settings: LedgerSection) -> None:
         self._settings = settings
         self.etcd = configured_etcd(settings) if settings.kind == "etcd" else None
 
-    async def elsewhere(self, than: EtcdAccess | None) -> EtcdAccess | None:
+    async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
         """See Place."""
-        if is_same(than, self.etcd):
+        if is_same_location(current, self.etcd):
             await trio.sleep_forever()
         return self.etcd
 
-    def gateway(self) -> EtcdGateway:
+    def client(self) -> EtcdClient:
         """See Place."""
-        return gateway(self._settings)
+        return make_etcd_client(self._settings)
 
-    def settle(self, etcd: EtcdAccess | None) -> None:
+    def mark_stored(self, etcd: EtcdAccess | None) -> None:
         """Nobody else needs to know."""
 
 
@@ -63,10 +63,10 @@ class ConfiguredPlace:
 async def open_ledger(
     settings: LedgerSection,
     path: Path,
-    whose: RecordOwner,
-    spare: SpaceReserve,
+    owner: RecordOwner,
+    reserve: SpaceReserve,
     *,
-    place: Place | None = None,
+    locator: RecordLocator | None = None,
     used: bool = False,
     accept_loss: bool = False,
 ) -> AsyncIterator[HomeRecord]:
@@ -75,39 +75,41 @@ async def open_ledger(
     `place`: where it belongs, by default where the configuration says. `used`: there was one here for sure.
     `accept_loss`: begin a new one where etcd has lost it.
     """
-    place = place or ConfiguredPlace(settings)
-    file = await SqliteLedger.open(path, HOST_LOCAL_TABLES, spare, used=used)
+    locator = locator or ConfiguredLocator(settings)
+    file = await SqliteLedger.open(path, HOST_LOCAL_TABLES, reserve, used=used)
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
         # Most nodes have no etcd.
         from node.ledger.etcd.ledger import EtcdLedger, home_prefix
-        from node.ledger.etcd.lock import PATIENCE_S
+        from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
 
         return await EtcdLedger.open(
-            place.gateway() if access == place.etcd else gateway(settings, access),
-            home_prefix(settings.etcd_prefix, whose.cluster, whose.home),
-            whose.node,
+            locator.client() if access == locator.etcd else make_etcd_client(settings, access),
+            home_prefix(settings.etcd_prefix, owner.cluster, owner.home),
+            owner.node,
             path.with_name("etcd.lock"),
-            stand_in=whose.stand_in,
-            patience_s=0.0 if whose.stand_in else PATIENCE_S,
+            failover=owner.is_failover,
+            timeout_s=0.0 if owner.is_failover else ACQUIRE_TIMEOUT_S,
             lease_s=settings.lease_s,
         )
 
-    record = await HomeRecord.open(file, spare, place, open_etcd, stand_in=whose.stand_in, accept_loss=accept_loss)
+    record = await HomeRecord.open(
+        file, reserve, locator, open_etcd, failover=owner.is_failover, accept_loss=accept_loss
+    )
     try:
         yield record
     finally:
         await record.close()
 
 
-async def read_home(settings: LedgerSection, cluster: str, home: str, place: Place) -> Content | None:
+async def read_home(settings: LedgerSection, cluster: str, home: str, locator: RecordLocator) -> Content | None:
     """Return the record of another home, which may be away; None if it is not in etcd. LedgerError."""
-    if place.etcd is None:
+    if locator.etcd is None:
         return None
     from node.ledger.etcd.ledger import home_prefix
     from node.ledger.etcd.reading import read_record
 
-    etcd = place.gateway()
+    etcd = locator.client()
     try:
         return await read_record(etcd, home_prefix(settings.etcd_prefix, cluster, home))
     finally:
@@ -115,11 +117,11 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, place: Pla
 
 
 async def repair_record(
-    settings: LedgerSection, path: Path, whose: RecordOwner, place: Place, *, accept_loss: bool
+    settings: LedgerSection, path: Path, owner: RecordOwner, locator: RecordLocator, *, accept_loss: bool
 ) -> Sequence[BadRow]:
     """Return the rows of a home's record in etcd that can't be read; with `accept_loss` remove them. LedgerError."""
-    spare = SpaceReserve(path.with_name("ledger.spare"))
-    async with open_ledger(settings, path, whose, spare, place=place, accept_loss=accept_loss) as record:
+    reserve = SpaceReserve(path.with_name("ledger.spare"))
+    async with open_ledger(settings, path, owner, reserve, locator=locator, accept_loss=accept_loss) as record:
         bad = list(find_bad_rows(await record.load()))
         if bad and accept_loss:
             await record.commit([*(Delete(row.table, row.key) for row in bad), origin("repair").row()])
@@ -139,15 +141,15 @@ def configured_etcd(settings: LedgerSection) -> EtcdAccess:
     )
 
 
-def gateway(settings: LedgerSection, access: EtcdAccess | None = None) -> EtcdGateway:
+def make_etcd_client(settings: LedgerSection, access: EtcdAccess | None = None) -> EtcdClient:
     """Return a client of an etcd, the configured one by default. The configuration tells the password in any case.
     InvalidConfig, LedgerError.
     """
-    from node.ledger.etcd.client import EtcdGateway
+    from node.ledger.etcd.client import EtcdClient
 
     access = msgspec.structs.replace(access or configured_etcd(settings), password=settings.etcd_password())
     try:
-        return EtcdGateway(access)
+        return EtcdClient(access)
     except OSError as error:
         raise LedgerError(f"Cannot load the certificates for etcd: {error}") from error
 

@@ -45,12 +45,12 @@ class GroupCommit:
         self._writing = False
         self._idle = trio.Event()
         self._idle.set()
-        self._refusal: LedgerError | None = None
+        self._closed_error: LedgerError | None = None
 
     @property
     def idle(self) -> bool:
         """Whether nothing waits, and nothing is refused."""
-        return not self._writing and self._refusal is None
+        return not self._writing and self._closed_error is None
 
     async def commit(self, changes: Sequence[Change]) -> None:
         """Queue the changes at once, so that the order is that of the calls; return when they are durable."""
@@ -63,18 +63,18 @@ class GroupCommit:
 
     async def close(self) -> None:
         """Refuse further commits and wait for those that were taken."""
-        self._refusal = self._refusal or LedgerClosed("The ledger is closed.")
+        self._closed_error = self._closed_error or LedgerClosed("The ledger is closed.")
         await self._idle.wait()
 
     def fail(self, error: LedgerError) -> None:
         """Refuse everything from now on, and all that still waits."""
-        self._refusal = LedgerClosed(f"The ledger accepts no more commits after an earlier error: {error}")
+        self._closed_error = LedgerClosed(f"The ledger accepts no more commits after an earlier error: {error}")
         while self._queue:
-            self._settle_first(error)
+            self._complete_first(error)
 
     def _enqueue(self, changes: Sequence[Change]) -> _Commit:
-        if self._refusal is not None:
-            raise type(self._refusal)(*self._refusal.args)
+        if self._closed_error is not None:
+            raise type(self._closed_error)(*self._closed_error.args)
         size_bytes = check_changes(changes)
         if len(self._queue) >= QUEUE_COMMITS_MAX or self._queue_bytes + size_bytes > QUEUE_BYTES_MAX:
             raise LedgerOverloaded(
@@ -86,7 +86,7 @@ class GroupCommit:
         self._queue_bytes += size_bytes
         return commit
 
-    def _settle_first(self, error: LedgerError | None = None) -> None:
+    def _complete_first(self, error: LedgerError | None = None) -> None:
         commit = self._queue.popleft()
         self._queue_bytes -= commit.size_bytes
         commit.error = error
@@ -115,7 +115,7 @@ class GroupCommit:
             self.fail(error)
             return
         for _ in range(count):
-            self._settle_first()
+            self._complete_first()
 
     def _next_batch(self) -> tuple[int, list[Change]]:
         changes: list[Change] = []

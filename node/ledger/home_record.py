@@ -26,14 +26,14 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import DiskFull, LedgerAway, NodeError
-from node.ledger.etcd.client import EtcdAccess, EtcdGateway
+from node.base.errors import DiskFull, LedgerUnreachable, NodeError
+from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.group_commit import GroupCommit
-from node.ledger.origin import Origin
+from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, Ledger, LedgerClosed, LedgerCorrupt, LedgerError, LedgerTaken
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
-from scheduler.core.records import HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, task_key
+from scheduler.core.records import HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
 from scheduler.home.job_ids import last_sequence, stored_timelines
 from scheduler.model.actions import Change, Delete, Put
 
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
 
     from node.ledger.etcd.ledger import EtcdLedger
 
-PLACE, ETCD = "place", "etcd"
+LOCATION_TABLE, ETCD = "place", "etcd"
 FILE_ROWS, ETCD_ROWS = 5_000, 100
 """How many rows are copied at once: what holds up other commits for milliseconds only."""
-REST_MAX = 100
+FINAL_ROWS_MAX = 100
 """With so few rows left to copy, commits are held up for them."""
 ROUNDS_MAX = 50
 RETRY_S = 5.0
@@ -55,7 +55,7 @@ OpenEtcd: TypeAlias = "Callable[[EtcdAccess], Awaitable[EtcdLedger]]"
 log = logs.get("ledger")
 
 
-class Place(Protocol):
+class RecordLocator(Protocol):
     """Says where the record belongs. Accesses with the same `cluster` lead to one etcd; None is the file."""
 
     @property
@@ -63,15 +63,15 @@ class Place(Protocol):
         """Where it belongs now."""
         ...
 
-    async def elsewhere(self, than: EtcdAccess | None) -> EtcdAccess | None:
+    async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
         """Return once it belongs elsewhere than there."""
         ...
 
-    def gateway(self) -> EtcdGateway:
+    def client(self) -> EtcdClient:
         """Return a client of the etcd where it belongs. LedgerError."""
         ...
 
-    def settle(self, etcd: EtcdAccess | None) -> None:
+    def mark_stored(self, etcd: EtcdAccess | None) -> None:
         """Hear that the whole record is there, and nowhere else."""
         ...
 
@@ -80,21 +80,27 @@ class HomeRecord:
     """The Ledger of a home; made by `open`. `run` has to run beside it."""
 
     def __init__(
-        self, file: SqliteLedger, spare: SpaceReserve, place: Place, open_etcd: OpenEtcd, *, stand_in: bool = False
+        self,
+        file: SqliteLedger,
+        reserve: SpaceReserve,
+        locator: RecordLocator,
+        open_etcd: OpenEtcd,
+        *,
+        failover: bool = False,
     ) -> None:
-        self._stand_in = stand_in
+        self._failover = failover
         self._file = file
-        self._spare = spare
-        self._place = place
+        self._reserve = reserve
+        self._locator = locator
         self._open_etcd = open_etcd
         self._etcd: EtcdLedger | None = None
         self._access: EtcdAccess | None = None
-        self._found: Content | None = None
+        self._preloaded: Content | None = None
         self._changed: dict[tuple[str, str], Change] | None = None
         """The last changes of rows since a move began to copy them."""
-        self._turn = trio.Lock()
+        self._write_lock = trio.Lock()
         self._group = GroupCommit(self._write)
-        self._cut_off = False
+        self._interrupted = False
         self._may_move = trio.Event()
         self.moved = trio.Event()
         """Set with the next move."""
@@ -103,37 +109,37 @@ class HomeRecord:
     async def open(
         cls,
         file: SqliteLedger,
-        spare: SpaceReserve,
-        place: Place,
+        reserve: SpaceReserve,
+        locator: RecordLocator,
         open_etcd: OpenEtcd,
         *,
-        stand_in: bool = False,
+        failover: bool = False,
         accept_loss: bool = False,
     ) -> HomeRecord:
         """Find the record. LedgerError, also where it is lost, unless one `accept_loss`."""
-        record = cls(file, spare, place, open_etcd, stand_in=stand_in)
+        record = cls(file, reserve, locator, open_etcd, failover=failover)
         try:
             await record._find(accept_loss)
         except BaseException:
             await record.close()
             raise
-        if not stand_in:
-            place.settle(record._access)
+        if not failover:
+            locator.mark_stored(record._access)
         return record
 
     # --- as a ledger
 
     async def load(self) -> Content:
         """Read everything; see Ledger.load."""
-        rows = self._found if self._found is not None else await self._file.load()
-        self._found = None
+        rows = self._preloaded if self._preloaded is not None else await self._file.load()
+        self._preloaded = None
         if self._etcd is not None:
             rows = {**await self._etcd.load(), **{name: rows[name] for name in HOST_LOCAL_TABLES & rows.keys()}}
-        return {name: table for name, table in rows.items() if name != PLACE}
+        return {name: table for name, table in rows.items() if name != LOCATION_TABLE}
 
     async def commit(self, changes: Sequence[Change]) -> None:
         """Make the changes durable; see Ledger.commit."""
-        self._found = None
+        self._preloaded = None
         if self._etcd is None and self._changed is None and self._group.idle:
             await self._file.commit(changes)  # as nearly always: no second queue
         else:
@@ -150,17 +156,17 @@ class HomeRecord:
                 await self._file.close()
 
     async def _write(self, changes: Sequence[Change]) -> None:
-        async with self._turn:
-            kept = [change for change in changes if change.table not in HOST_LOCAL_TABLES]
+        async with self._write_lock:
+            portable = [change for change in changes if change.table not in HOST_LOCAL_TABLES]
             if self._etcd is None:
                 await self._file.commit(changes)
             else:
-                if kept:
-                    await self._etcd.commit(kept)
-                if len(kept) < len(changes):
+                if portable:
+                    await self._etcd.commit(portable)
+                if len(portable) < len(changes):
                     await self._file.commit([change for change in changes if change.table in HOST_LOCAL_TABLES])
             if self._changed is not None:
-                self._changed |= {(change.table, change.key): change for change in kept}
+                self._changed |= {(change.table, change.key): change for change in portable}
 
     # --- where it is
 
@@ -170,7 +176,7 @@ class HomeRecord:
         return self._etcd is not None
 
     @property
-    def where(self) -> str:
+    def location_text(self) -> str:
         """Where the record is, for people."""
         return f"etcd at {', '.join(self._access.urls)}" if self._access is not None else "its data directory"
 
@@ -179,27 +185,27 @@ class HomeRecord:
         """Before then, on this node's clock, nobody else can hold the record."""
         return self._etcd.held_until_s if self._etcd is not None else inf
 
-    def trouble(self) -> NodeError | None:
+    def write_error(self) -> NodeError | None:
         """Return why it takes nothing just now."""
-        if self._etcd is not None and self._etcd.away:
-            return LedgerAway(f"This node's ledger is not accepting writes: {self._etcd.away}.")
-        return DiskFull("The disk of this node is full.") if self._spare.waiting else None
+        if self._etcd is not None and self._etcd.write_error:
+            return LedgerUnreachable(f"This node's ledger is not accepting writes: {self._etcd.write_error}.")
+        return DiskFull("The disk of this node is full.") if self._reserve.waiting else None
 
-    async def copy(self, path: Path, made: Origin) -> None:
+    async def copy(self, path: Path, backup_origin: LedgerOrigin) -> None:
         """Write a backup of what is in the file. LedgerError."""
-        await self._file.copy(path, made)
+        await self._file.copy(path, backup_origin)
 
     async def _find(self, accept_loss: bool) -> None:
-        self._found = await self._file.load()
-        stored = self._found.get(PLACE, {}).get(ETCD)
+        self._preloaded = await self._file.load()
+        stored = self._preloaded.get(LOCATION_TABLE, {}).get(ETCD)
         former = None if stored is None else msgspec.json.decode(stored, type=EtcdAccess)
-        in_file = bool(_rows(self._found))
+        in_file = bool(_rows(self._preloaded))
         await self._find_in_etcd(former, is_new=not in_file and former is None)
         if self._etcd is not None and self._access is not None:
             if in_file and former is None:
-                await self._etcd.commit(added(await self._etcd.load(), self._found))
-            if stored != _place_row(self._access).value:
-                await self._file.commit([_place_row(self._access)])
+                await self._etcd.commit(rows_to_merge(await self._etcd.load(), self._preloaded))
+            if stored != _location_row(self._access).value:
+                await self._file.commit([_location_row(self._access)])
             if in_file:
                 await self._clear_file()
         elif former is not None:
@@ -209,16 +215,16 @@ class HomeRecord:
                     "or run `fofoca node repair --accept-loss` to continue without it. "
                     "Running containers are not affected."
                 )
-            await self._file.commit([Delete(PLACE, ETCD)])
+            await self._file.commit([Delete(LOCATION_TABLE, ETCD)])
 
     async def _find_in_etcd(self, former: EtcdAccess | None, *, is_new: bool) -> None:
-        wanted = self._place.etcd
-        places = [wanted] if is_same(wanted, former) or former is None else [wanted, former]
-        for access in filter(None, places):
+        target = self._locator.etcd
+        candidates = [target] if is_same_location(target, former) or former is None else [target, former]
+        for access in filter(None, candidates):
             etcd = await self._open_etcd(access)
-            if is_new and not etcd.has_record:
-                await etcd.set_record(here=True)
-            if etcd.has_record:
+            if is_new and not etcd.is_authoritative:
+                await etcd.set_authoritative(authoritative=True)
+            if etcd.is_authoritative:
                 self._etcd, self._access = etcd, access
                 return
             await etcd.close()
@@ -229,21 +235,21 @@ class HomeRecord:
         """Hold the record, and bring it where it belongs, until cancelled; a stand-in's stays where it is, until the
         home wants it back. LedgerTaken when another agent has it.
         """
-        if self._stand_in and self._etcd is not None:
+        if self._failover and self._etcd is not None:
             return await self._etcd.run()
         async with trio.open_nursery() as nursery:
             if self._etcd is not None:
                 nursery.start_soon(self._etcd.run)
             await self._may_move.wait()
             while True:
-                wanted = await self._place.elsewhere(self._access)
+                target = await self._locator.wait_for_move(self._access)
                 try:
                     if self._etcd is not None:
                         await self._move_to_file(self._etcd)
-                    elif wanted is not None:
-                        await self._move_to_etcd(wanted, nursery)
+                    elif target is not None:
+                        await self._move_to_etcd(target, nursery)
                 except LedgerError as error:
-                    if self._cut_off or isinstance(error, LedgerTaken):
+                    if self._interrupted or isinstance(error, LedgerTaken):
                         raise
                     log.warning("cannot migrate the ledger yet", why=str(error))
                     await trio.sleep(RETRY_S)
@@ -254,7 +260,7 @@ class HomeRecord:
 
     async def _move_to_etcd(self, access: EtcdAccess, nursery: trio.Nursery) -> None:
         etcd = await self._open_etcd(access)
-        if etcd.has_record:
+        if etcd.is_authoritative:
             await etcd.close()
             raise LedgerTaken(
                 "Cannot move the ledger to etcd: etcd already has a ledger for this node, which the node has no "
@@ -268,12 +274,12 @@ class HomeRecord:
             self._changed = None
             await etcd.close()
             raise
-        async with self._pause() as rest:
-            await etcd.commit(rest)
-            await self._file.commit([_place_row(access)])
+        async with self._pause() as remaining:
+            await etcd.commit(remaining)
+            await self._file.commit([_location_row(access)])
             self._etcd, self._access = etcd, access
-            await etcd.set_record(here=True)
-        self._arrived()
+            await etcd.set_authoritative(authoritative=True)
+        self._on_moved()
         await self._clear_file()
 
     async def _move_to_file(self, etcd: EtcdLedger) -> None:
@@ -283,32 +289,32 @@ class HomeRecord:
         except BaseException:
             self._changed = None
             raise
-        async with self._pause() as rest:
-            await self._file.commit(rest)
-            await etcd.set_record(here=False)
+        async with self._pause() as remaining:
+            await self._file.commit(remaining)
+            await etcd.set_authoritative(authoritative=False)
             self._etcd = self._access = None
-            await self._file.commit([Delete(PLACE, ETCD)])
-        self._arrived()
+            await self._file.commit([Delete(LOCATION_TABLE, ETCD)])
+        self._on_moved()
         try:
             await etcd.clear()
         finally:
             await etcd.close()
 
-    def _arrived(self) -> None:
-        log.info("ledger migrated", to=self.where)
-        self._place.settle(self._access)
+    def _on_moved(self) -> None:
+        log.info("ledger migrated", to=self.location_text)
+        self._locator.mark_stored(self._access)
         self.moved.set()
         self.moved = trio.Event()
 
-    async def _copy(self, source: Ledger, target: Ledger, at_once: int) -> None:
+    async def _copy(self, source: Ledger, target: Ledger, batch_rows: int) -> None:
         """Copy all rows, and then what changed meanwhile, until little is left."""
         self._changed = {}
         await source.commit([])  # What was on its way is in what is read.
         changes: Sequence[Change] = _rows(await source.load())
         for _ in range(ROUNDS_MAX):
-            for first in range(0, len(changes), at_once):
-                await target.commit(changes[first : first + at_once])
-            if len(self._changed) <= REST_MAX:
+            for first in range(0, len(changes), batch_rows):
+                await target.commit(changes[first : first + batch_rows])
+            if len(self._changed) <= FINAL_ROWS_MAX:
                 return
             changes, self._changed = tuple(self._changed.values()), {}
 
@@ -317,12 +323,12 @@ class HomeRecord:
         """Hold up commits, and give what is left to copy. After an error in here nobody knows where the record is until
         an agent starts again, so nothing more is written.
         """
-        async with self._turn:
+        async with self._write_lock:
             assert self._changed is not None
             try:
                 yield tuple(self._changed.values())
             except BaseException as error:
-                self._cut_off = True
+                self._interrupted = True
                 self._group.fail(LedgerClosed(f"The ledger's migration was interrupted: {error!r}."))
                 raise
             self._changed = None
@@ -336,21 +342,23 @@ class HomeRecord:
 
 def _rows(content: Content) -> list[Put]:
     """Return the rows of the record itself, without those of the host and of the place."""
-    stays = {*HOST_LOCAL_TABLES, PLACE}
-    return [Put(name, key, row) for name, table in content.items() if name not in stays for key, row in table.items()]
+    local_tables = {*HOST_LOCAL_TABLES, LOCATION_TABLE}
+    return [
+        Put(name, key, row) for name, table in content.items() if name not in local_tables for key, row in table.items()
+    ]
 
 
-def _place_row(access: EtcdAccess) -> Put:
+def _location_row(access: EtcdAccess) -> Put:
     """Where etcd is. The password is asked of the configuration again."""
-    return Put(PLACE, ETCD, msgspec.json.encode(msgspec.structs.replace(access, password="")))
+    return Put(LOCATION_TABLE, ETCD, msgspec.json.encode(msgspec.structs.replace(access, password="")))
 
 
-def is_same(one: EtcdAccess | None, other: EtcdAccess | None) -> bool:
+def is_same_location(first: EtcdAccess | None, second: EtcdAccess | None) -> bool:
     """Whether two accesses lead to one place."""
-    return (one.cluster if one else None) == (other.cluster if other else None)
+    return (first.cluster if first else None) == (second.cluster if second else None)
 
 
-def added(record: Content, since: Content) -> list[Put]:
+def rows_to_merge(record: Content, since: Content) -> list[Put]:
     """Return what a record lacks of the jobs taken `since`: those whose ids are above all that it gave out.
 
     A host that lost its disk, and could ask nobody for its record, has served alone until it found that. Anything else
@@ -365,6 +373,6 @@ def added(record: Content, since: Content) -> list[Put]:
     ended = [msgspec.structs.replace(each, last=each.last or last) for each in known]
     return [
         *(Put(JOBS, key, since[JOBS][key]) for key in jobs),
-        *(Put(TASKS, key, row) for key, row in since.get(TASKS, {}).items() if str(task_key(key)[0]) in jobs),
+        *(Put(TASKS, key, row) for key, row in since.get(TASKS, {}).items() if str(parse_task_key(key)[0]) in jobs),
         Put(META, TIMELINES, msgspec.json.encode([*new, *ended])),
     ]

@@ -16,7 +16,7 @@ from scheduler.core.records import MAY_LACK_COMMITS, META, Rows
 from scheduler.model.actions import Put
 
 
-class Origin(msgspec.Struct, frozen=True, kw_only=True):
+class LedgerOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Why it may lack commits, such as `backup`, since when, and whose it was as far as is known."""
 
     why: str
@@ -29,12 +29,12 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         return Put(META, MAY_LACK_COMMITS, msgspec.json.encode(self))
 
 
-def origin(why: str, node: str = "", cluster: str = "") -> Origin:
+def origin(why: str, node: str = "", cluster: str = "") -> LedgerOrigin:
     """Return the origin of a ledger that is made now."""
-    return Origin(why=why, unix_s=time.time(), node=node, cluster=cluster)
+    return LedgerOrigin(why=why, unix_s=time.time(), node=node, cluster=cluster)
 
 
-def read_origin(rows: Rows) -> Origin | None:
+def read_origin(rows: Rows) -> LedgerOrigin | None:
     """Return what a ledger says of itself; None where it lacks nothing, as far as it knows."""
     stored = rows.get(META, {}).get(MAY_LACK_COMMITS)
-    return None if stored is None else msgspec.json.decode(stored, type=Origin)
+    return None if stored is None else msgspec.json.decode(stored, type=LedgerOrigin)

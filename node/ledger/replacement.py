@@ -17,12 +17,12 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
-from node.base.host.durable_file import sync_folder
-from node.ledger.origin import Origin, origin, read_origin
+from node.base.host.durable_file import sync_directory
+from node.ledger.origin import LedgerOrigin, origin, read_origin
 from node.ledger.protocol import Content, LedgerCorrupt
 from node.ledger.row_check import AGENT_TABLE, check_rows, find_bad_rows, node_number, number_key
 from node.ledger.sqlite import database_file
-from node.ledger.sqlite.lock import Known, LedgerLock
+from node.ledger.sqlite.lock import LedgerLock, Watermark
 from node.ledger.sqlite.salvage import Salvaged, salvage
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Put
@@ -33,7 +33,7 @@ class Backup(NamedTuple):
     """A backup that was read whole."""
 
     rows: Content
-    origin: Origin | None
+    origin: LedgerOrigin | None
 
 
 class Repair(NamedTuple):
@@ -48,7 +48,7 @@ class Repair(NamedTuple):
 
 def read_backup(path: Path) -> Backup:
     """Read a backup, or the files of a stopped agent; InvalidValue unless it is whole."""
-    with _copied(path, None) as copy:
+    with _temporary_copy(path, None) as copy:
         return _read(path, copy)
 
 
@@ -57,14 +57,16 @@ def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
 
     InvalidValue, LedgerError.
     """
-    with closing(LedgerLock(path)) as lock, _copied(backup, path.parent) as copy:
+    with closing(LedgerLock(path)) as lock, _temporary_copy(backup, path.parent) as copy:
         read = _read(backup, copy)
-        made = read.origin or origin("backup")
-        if made.node and made.node != node:
-            raise InvalidValue("FILE", str(backup), f"This is a backup of {made.node}. Use a backup of {node}.")
+        backup_origin = read.origin or origin("backup")
+        if backup_origin.node and backup_origin.node != node:
+            raise InvalidValue(
+                "FILE", str(backup), f"This is a backup of {backup_origin.node}. Use a backup of {node}."
+            )
         with closing(database_file.connect(copy)) as connection:
-            database_file.mark(connection, made)
-        return read, _put_in_place(path, copy, lock)
+            database_file.mark_origin(connection, backup_origin)
+        return read, _install(path, copy, lock)
 
 
 def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
@@ -73,28 +75,28 @@ def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
     `used`: there was a ledger here for sure.
     """
     with closing(LedgerLock(path)) as lock:
-        why = _damage(path, lock.known, used)
-        if not why:
+        reason = _damage(path, lock.watermark, used)
+        if not reason:
             return Repair("", {})
-        with _copied(path, path.parent) as copy:
+        with _temporary_copy(path, path.parent) as copy:
             salvaged = _readable(salvage(copy))
             if not accept_loss:
-                return Repair(why, salvaged.rows, salvaged.lost)
+                return Repair(reason, salvaged.rows, salvaged.lost)
             new = copy.with_name("new.db")
             with closing(database_file.connect(new)) as connection:
                 puts = [Put(table, key, value) for table, rows in salvaged.rows.items() for key, value in rows.items()]
                 database_file.write_batch(connection, puts, 1, synced=True)
-                database_file.mark(connection, origin("repair", node))
-            return Repair(why, salvaged.rows, salvaged.lost, _put_in_place(path, new, lock))
+                database_file.mark_origin(connection, origin("repair", node))
+            return Repair(reason, salvaged.rows, salvaged.lost, _install(path, new, lock))
 
 
-def _damage(path: Path, known: Known | None, used: bool) -> str:
+def _damage(path: Path, watermark: Watermark | None, used: bool) -> str:
     try:
-        with _copied(path, path.parent) as copy:
-            database_file.check_before_opening(copy, known, used)
+        with _temporary_copy(path, path.parent) as copy:
+            database_file.check_before_opening(copy, watermark, used)
             with closing(database_file.connect(copy)) as connection:
-                if known is None:
-                    database_file.number_anew(connection)
+                if watermark is None:
+                    database_file.update_checksums(connection)
                 check_rows(database_file.read_all(connection, path), str(path))
     except LedgerCorrupt as error:
         return _without_advice(error)
@@ -121,26 +123,26 @@ def _read(path: Path, copy: Path) -> Backup:
         fault = "is empty" if copy.exists() else "does not exist"
         raise InvalidValue("FILE", str(path), f"The file {fault}. Use a ledger backup.")
     try:
-        database_file.read_changes(copy)
+        database_file.read_change_counter(copy)
         with closing(database_file.connect(copy)) as connection:
             rows = database_file.read_all(connection, path)
         check_rows(rows, str(path))
     except (LedgerCorrupt, sqlite3.DatabaseError) as error:
-        why = _without_advice(error).replace(str(copy), "it").replace(str(path), "it")
+        reason = _without_advice(error).replace(str(copy), "it").replace(str(path), "it")
         raise InvalidValue(
-            "FILE", str(path), f"The file is not an intact ledger backup: {why.removesuffix('.')}."
+            "FILE", str(path), f"The file is not an intact ledger backup: {reason.removesuffix('.')}."
         ) from None
     return Backup(rows, read_origin(rows))
 
 
 def _without_advice(error: Exception) -> str:
-    return str(error).removesuffix(f"; {database_file.GO_ON}")
+    return str(error).removesuffix(f"; {database_file.RECOVERY_ADVICE}")
 
 
 @contextmanager
-def _copied(path: Path, folder: Path | None) -> Iterator[Path]:
+def _temporary_copy(path: Path, directory: Path | None) -> Iterator[Path]:
     """Copy a file and its log into a folder below that one (None: where temporary files are). LedgerError."""
-    with TemporaryDirectory(prefix="ledger-", dir=folder) as temporary:
+    with TemporaryDirectory(prefix="ledger-", dir=directory) as temporary:
         copy = Path(temporary) / path.name
         try:
             for source, target in ((path, copy), (database_file.log_path(path), database_file.log_path(copy))):
@@ -149,12 +151,12 @@ def _copied(path: Path, folder: Path | None) -> Iterator[Path]:
                     target.chmod(0o600)
             yield copy
         except (sqlite3.Error, OSError) as error:
-            raise database_file.translated(path, error) from error
+            raise database_file.to_ledger_error(path, error) from error
         except LedgerCorrupt as error:
             raise LedgerCorrupt(str(error).replace(str(copy), str(path))) from error
 
 
-def _put_in_place(path: Path, new: Path, lock: LedgerLock) -> Path | None:
+def _install(path: Path, new: Path, lock: LedgerLock) -> Path | None:
     """Let a file be the ledger; return where the former one is now, if there was one."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     names = (path.with_name(f"{path.name}.{stamp}{more}") for more in chain([""], map("-{}".format, count(2))))
@@ -162,7 +164,7 @@ def _put_in_place(path: Path, new: Path, lock: LedgerLock) -> Path | None:
     for source, target in ((path, former), (database_file.log_path(path), database_file.log_path(former))):
         with suppress(FileNotFoundError):
             source.rename(target)
-    lock.remember_for_good(Known(database_file.read_changes(new, durable=True)))
+    lock.sync_watermark(Watermark(database_file.read_change_counter(new, durable=True)))
     new.rename(path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
     return former if former.exists() else None

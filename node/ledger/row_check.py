@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from node.ledger.protocol import Content, LedgerCorrupt
-from node.ledger.sqlite.database_file import GO_ON, ROWS_NAMED_MAX
+from node.ledger.sqlite.database_file import RECOVERY_ADVICE, ROWS_NAMED_MAX
 from scheduler.core.records import (
     ALLOCATIONS,
     JOBS,
@@ -24,12 +24,12 @@ from scheduler.core.records import (
     TASKS,
     USAGE,
     AllocationRecord,
+    parse_task_key,
     read_table,
-    task_key,
 )
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.usage import UsageTotals
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobRecord
 from scheduler.model.job_id import SHORT_NUMBER_MAX
 from scheduler.model.schedule import ScheduleEntry
@@ -44,7 +44,7 @@ NUMBER_KEY, LONG_NUMBER_KEY = "number", "long_number"
 
 _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
     JOBS: (JobRecord, lambda key, record: key == str(record.id)),
-    TASKS: (TaskRecord, lambda key, record: task_key(key)),
+    TASKS: (TaskRecord, lambda key, record: parse_task_key(key)),
     ALLOCATIONS: (AllocationRecord, lambda key, record: key == str(record.allocation.id)),
     SCHEDULES: (ScheduleEntry, lambda key, record: key == record.name),
     SERVICES: (ServiceEntry, lambda key, record: key == record.name),
@@ -60,8 +60,8 @@ _NUMBERS = (
 
 def node_number(rows: Content) -> int:
     """Return the number of the ledger's node; 0 if it has none."""
-    own = rows.get(AGENT_TABLE, {})
-    return int(own.get(NUMBER_KEY) or own.get(LONG_NUMBER_KEY) or 0)
+    agent_rows = rows.get(AGENT_TABLE, {})
+    return int(agent_rows.get(NUMBER_KEY) or agent_rows.get(LONG_NUMBER_KEY) or 0)
 
 
 def number_key(number: int) -> str:
@@ -80,23 +80,23 @@ class BadRow(NamedTuple):
 def check_rows(rows: Content, where: str) -> None:
     """Raise LedgerCorrupt that names the rows which can't be read; `where` they are."""
     if bad := list(find_bad_rows(rows)):
-        named = first_of([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
-        raise LedgerCorrupt(f"Cannot load {where}: these rows are damaged: {named}. {GO_ON}")
+        named = abbreviate_list([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
+        raise LedgerCorrupt(f"Cannot load {where}: these rows are damaged: {named}. {RECOVERY_ADVICE}")
 
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:
     """Yield the rows that can't be read."""
     for table in _KINDS:
-        if _why_bad(rows, table):  # which ones is only asked where there are some
-            reasons = ((key, _why_bad({table: {key: value}}, table)) for key, value in rows[table].items())
+        if _table_error(rows, table):  # which ones is only asked where there are some
+            reasons = ((key, _table_error({table: {key: value}}, table)) for key, value in rows[table].items())
             yield from (BadRow(table, key, why) for key, why in reasons if why)
     for table, key in _NUMBERS:
         value = rows.get(table, {}).get(key)
-        if value is not None and (why := _why_bad_value(key, value)):
+        if value is not None and (why := _value_error(key, value)):
             yield BadRow(table, key, why)
 
 
-def _why_bad(rows: Content, table: str) -> str:
+def _table_error(rows: Content, table: str) -> str:
     kind, has_own_key = _KINDS[table]
     try:
         records: dict[str, Any] = read_table(rows, table, kind)
@@ -107,7 +107,7 @@ def _why_bad(rows: Content, table: str) -> str:
     return "its key does not match its contents"
 
 
-def _why_bad_value(key: str, value: bytes) -> str:
+def _value_error(key: str, value: bytes) -> str:
     try:
         if key == DRAIN_KEY:
             msgspec.msgpack.decode(value, type=DrainRecord)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from node.base import logs
-from node.base.host.durable_file import sync_folder
+from node.base.host.durable_file import sync_directory
 from node.ledger.protocol import Content, Ledger, LedgerReplaced
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Change, Put
@@ -36,7 +36,7 @@ class LedgerWitness:
         self._ledger = ledger
         self.sequence = max(self._names(), default=0)
         """The newest job's that it knows of, as found."""
-        self._kept: dict[str, Any] = self._read()
+        self._stored: dict[str, Any] = self._read()
         self._written: int | None = None
         self._number = self._ledger_inode = 0
 
@@ -45,19 +45,19 @@ class LedgerWitness:
         files = {each.suffix[1:]: each for each in self._path.parent.glob(f"{self._path.name}.*")}
         return {int(number): each for number, each in files.items() if number.isascii() and number.isdigit()}
 
-    def _named(self, sequence: int) -> Path:
+    def _path_for(self, sequence: int) -> Path:
         return self._path.with_name(f"{self._path.name}.{sequence}")
 
     def _read(self) -> dict[str, Any]:
         with suppress(OSError, ValueError):
-            kept = json.loads(self._named(self.sequence).read_bytes())
-            return kept if isinstance(kept, dict) else {}
+            stored = json.loads(self._path_for(self.sequence).read_bytes())
+            return stored if isinstance(stored, dict) else {}
         return {}
 
     @property
     def missing(self) -> bool:
         """Whether there was none that can be read."""
-        return not self._kept
+        return not self._stored
 
     @property
     def newest(self) -> int:
@@ -65,19 +65,19 @@ class LedgerWitness:
         return self._written or 0
 
     @property
-    def from_elsewhere(self) -> bool:
+    def from_other_machine(self) -> bool:
         """Whether another machine may have written the ledger last."""
-        return self._kept.get("machine") != _machine()
+        return self._stored.get("machine") != _machine_id()
 
-    def copied(self) -> str:
+    def copy_evidence(self) -> str:
         """Return what shows that the files beside it are copies; empty when nothing does."""
         if self.missing:
             return ""
-        if self._kept.get("ledger") != _inode(self._ledger):
+        if self._stored.get("ledger") != _inode(self._ledger):
             return "the ledger file is not the one that was last written here"
-        if self._kept.get("inode") != _inode(self._named(self.sequence)):
+        if self._stored.get("inode") != _inode(self._path_for(self.sequence)):
             return "the data directory is a copy"
-        if self.from_elsewhere:
+        if self.from_other_machine:
             return "the data directory comes from another machine"
         return ""
 
@@ -88,19 +88,19 @@ class LedgerWitness:
         fresh.unlink(missing_ok=True)
         descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            facts = {"inode": os.fstat(descriptor).st_ino, "ledger": _inode(self._ledger), "machine": _machine()}
+            facts = {"inode": os.fstat(descriptor).st_ino, "ledger": _inode(self._ledger), "machine": _machine_id()}
             os.write(descriptor, json.dumps(facts).encode())
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        fresh.replace(self._named(sequence))
+        fresh.replace(self._path_for(sequence))
         self._written, self._number, self._ledger_inode = sequence, number, _inode(self._ledger)
         for name, other in self._names().items():
             if name != sequence:
                 other.unlink()
-        sync_folder(self._path.parent)
+        sync_directory(self._path.parent)
 
-    def saw(self, changes: Sequence[Change]) -> None:
+    def on_commit(self, changes: Sequence[Change]) -> None:
         """Jobs were committed: the newest one's sequence is written down.
 
         LedgerReplaced if the file is gone: then the ledger that was written to may be gone as well.
@@ -139,7 +139,7 @@ class WitnessedLedger:
     async def commit(self, changes: Sequence[Change]) -> None:
         """Make the changes durable; see Ledger.commit."""
         await self._ledger.commit(changes)
-        self._witness.saw(changes)
+        self._witness.on_commit(changes)
 
     async def close(self) -> None:
         """Finish what waits; see Ledger.close."""
@@ -153,7 +153,7 @@ def _inode(path: Path) -> int:
     return 0
 
 
-def _machine() -> str:
+def _machine_id() -> str:
     with suppress(OSError):
         return MACHINE_ID.read_text().strip()
     return ""

@@ -10,7 +10,7 @@ import trio
 
 from node.base.errors import AgentUnreachable
 from node.base.http.heads import Malformed
-from node.base.http.streams import BufferedStream, KeptStreams
+from node.base.http.streams import BufferedStream, StreamPool
 from node.peers.minimal_http import take_body, take_head
 
 CONNECT_TIMEOUT_S = 5.0
@@ -24,7 +24,7 @@ TICKET_HEADER = "x-fofoca-ticket"
 class _Connection(BufferedStream):
     """A connection to another node, for one call at a time."""
 
-    async def exchange(self, request: bytes, answer_bytes_max: int) -> tuple[int, bytes]:
+    async def exchange(self, request: bytes, response_bytes_max: int) -> tuple[int, bytes]:
         await self.stream.send_all(request)
         head = await take_head(self)
         if head is None:
@@ -32,8 +32,8 @@ class _Connection(BufferedStream):
         status = head.line.split(" ")[1:2]
         if not head.line.startswith("HTTP/1.1 ") or not (status and status[0].isdigit()):
             raise Malformed("the response is not HTTP")
-        if head.length() > answer_bytes_max:
-            raise Malformed(f"the response exceeds {answer_bytes_max:,} bytes")
+        if head.length() > response_bytes_max:
+            raise Malformed(f"the response exceeds {response_bytes_max:,} bytes")
         return int(status[0]), await take_body(self, head.length())
 
 
@@ -42,11 +42,11 @@ class ConnectionPool:
 
     def __init__(self, connections_max: int = CONNECTIONS_MAX) -> None:
         self._slots = trio.Semaphore(connections_max)
-        self._idle = KeptStreams[str, _Connection]()
-        self._look_again_s = 0.0
+        self._idle = StreamPool[str, _Connection]()
+        self._next_cleanup_s = 0.0
 
     async def post(
-        self, address: str, body: bytes, timeout_s: float, answer_bytes_max: int, ticket: str | None = None
+        self, address: str, body: bytes, timeout_s: float, response_bytes_max: int, ticket: str | None = None
     ) -> tuple[int, bytes]:
         """Send a body to the node at `host:port`; return status and answer. AgentUnreachable if there is none.
 
@@ -57,30 +57,30 @@ class ConnectionPool:
         try:
             with trio.fail_after(timeout_s):
                 async with self._slots:
-                    return await self._exchange(address, head.encode("ascii") + body, answer_bytes_max)
+                    return await self._exchange(address, head.encode("ascii") + body, response_bytes_max)
         except trio.TooSlowError:
             raise AgentUnreachable(address, "timed out") from None
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, Malformed, ValueError) as error:
             raise AgentUnreachable(address, str(error) or type(error).__name__) from error
 
-    async def _exchange(self, address: str, request: bytes, answer_bytes_max: int) -> tuple[int, bytes]:
-        self._close_old()
+    async def _exchange(self, address: str, request: bytes, response_bytes_max: int) -> tuple[int, bytes]:
+        self._close_expired()
         connection = self._idle.take(address) or await _connect(address)
         try:
-            status, answer = await connection.exchange(request, answer_bytes_max)
+            status, response = await connection.exchange(request, response_bytes_max)
         except BaseException:  # Also when cancelled: a late answer must not be taken for that of the next call.
             connection.close()
             raise
         if status == 200:
-            self._idle.keep(address, connection)
+            self._idle.put(address, connection)
         else:  # The other side ends a connection whose call it refused.
             connection.close()
-        return status, answer
+        return status, response
 
-    def _close_old(self) -> None:
+    def _close_expired(self) -> None:
         now = trio.current_time()
-        if now >= self._look_again_s:
-            self._look_again_s = now + 1.0
+        if now >= self._next_cleanup_s:
+            self._next_cleanup_s = now + 1.0
             self._idle.close(before_s=now - KEEP_ALIVE_S)
 
     def close(self) -> None:

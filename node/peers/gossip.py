@@ -48,15 +48,15 @@ from node.base import logs
 from node.base.http.connections import accept
 from node.peers.gossip_identity import GossipIdentity
 from node.peers.gossip_sockets import bind, connect, read_refusals, receive_frame, send_frame
-from node.peers.name_check import KnownName, NameCheck
+from node.peers.name_check import NameCheck, NameInfo
 
-DATAGRAMS_A_TURN: Final = 64
+DATAGRAMS_PER_WAKEUP: Final = 64
 STREAMS_MAX: Final = 64
 STATE_NAMES: Final = {state: state.name.lower() for state in Status}
-PEERS_KEPT: Final = 64
+SAVED_PEERS_MAX: Final = 64
 PEERS_SAVE_INTERVAL_S: Final = 30.0
 LEAVE_S: Final = 0.5
-ASK_AGAIN_MIN_S, ASK_AGAIN_MAX_S = 0.2, 5.0
+NAME_CHECK_BACKOFF_MIN_S, NAME_CHECK_BACKOFF_MAX_S = 0.2, 5.0
 
 Notification: TypeAlias = MemberChanged | StateChanged | NameConflict
 
@@ -125,16 +125,16 @@ class GossipService:
         self._machine: Gossip | None = None
         self._udp: socket.socket | None = None
         self._nursery: trio.Nursery | None = None
-        self._rest = trio.CancelScope()
+        self._timer_scope = trio.CancelScope()
         """The scope of the wait for the machine's next timer. Its deadline moves with the timer, without waking the
         task."""
         self._streams = 0
         self._save_due = trio.Event()
         self._since: dict[str, float] = {}
-        self._settling = False
+        self._resolving_conflict = False
         self._known_boot = 0
-        self._answered = False
-        self._asks_first = False
+        self._name_checked = False
+        self._check_name_first = False
         self.name_taken = trio.Event()
         """Set when another living node has the same name, and the cluster listens to that one."""
         self.taken_at: Address | None = None
@@ -218,25 +218,25 @@ class GossipService:
 
     # -- before it runs
 
-    async def ask_about(self, name: str) -> KnownName:
+    async def query_name(self, name: str) -> NameInfo:
         """Ask seeds and known peers what they know of a name, before this node publishes anything.
 
         This start of the node then gets a higher epoch than they know. If the data directory is lost and the clock was
         ahead at the last start, only they remember that epoch, and they ignore messages with a lower one.
         """
         peers = self._identity.last().peers
-        known = await self._name_check().ask(name, [*self.settings.seeds, *peers])
+        known = await self._name_check().query(name, [*self.settings.seeds, *peers])
         if name == self.settings.name:
             self._known_boot = max(self._known_boot, known.boot_epoch)
-            self._answered = known.answered > 0
+            self._name_checked = known.response_count > 0
         return known
 
-    def ask_first(self) -> None:
+    def require_name_check(self) -> None:
         """Don't join before another node has said whether a node of this name is alive: this one may be its copy.
 
         Changes nothing if another node has said so already.
         """
-        self._asks_first = not self._answered
+        self._check_name_first = not self._name_checked
 
     def _name_check(self) -> NameCheck:
         return NameCheck(self.settings.config, self.key_ring, (self._host, self.settings.port))
@@ -267,7 +267,7 @@ class GossipService:
             rng = random.Random(secrets.randbits(256))
             contacts = (*settings.seeds, *peers)
             self._machine = Gossip(
-                settings.config, identity, self.key_ring, rng, seeds=() if self._asks_first else contacts
+                settings.config, identity, self.key_ring, rng, seeds=() if self._check_name_first else contacts
             )
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -276,26 +276,26 @@ class GossipService:
                 slots = trio.Semaphore(STREAMS_MAX)
                 nursery.start_soon(accept, streams, slots, nursery, self._serve, logs.get("gossip"))
                 nursery.start_soon(self._run_timers)
-                nursery.start_soon(self._keep_identity, peers)
+                nursery.start_soon(self._persist_identity, peers)
                 self._perform(self._machine.start(trio.current_time()))
-                if self._asks_first and contacts:
-                    nursery.start_soon(self._join_when_answered, contacts)
+                if self._check_name_first and contacts:
+                    nursery.start_soon(self._join_after_name_check, contacts)
                 task_status.started(identity.address)
 
-    async def _join_when_answered(self, contacts: Sequence[Address]) -> None:
-        pause_s = ASK_AGAIN_MIN_S
-        while not (known := await self._name_check().ask(self.settings.name, contacts)).answered:
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, ASK_AGAIN_MAX_S)
+    async def _join_after_name_check(self, contacts: Sequence[Address]) -> None:
+        backoff_s = NAME_CHECK_BACKOFF_MIN_S
+        while not (known := await self._name_check().query(self.settings.name, contacts)).response_count:
+            await trio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, NAME_CHECK_BACKOFF_MAX_S)
         if known.alive_at is None:
             self._perform(self.machine.join(trio.current_time(), contacts))
         else:
-            self._give_up_name(known.alive_at)
+            self._report_name_taken(known.alive_at)
 
     async def _run_timers(self) -> None:
         machine = self.machine
         while True:
-            with trio.CancelScope(deadline=self._due_s()) as self._rest:
+            with trio.CancelScope(deadline=self._due_s()) as self._timer_scope:
                 await trio.sleep_forever()
             now_s = trio.current_time()
             if self._due_s() <= now_s:
@@ -311,7 +311,7 @@ class GossipService:
         machine = self.machine
         while True:
             await trio.lowlevel.wait_readable(udp)
-            for turn in range(DATAGRAMS_A_TURN):
+            for turn in range(DATAGRAMS_PER_WAKEUP):
                 try:
                     data, source = udp.recvfrom(PACKET_BYTES_MAX + 1)
                 except BlockingIOError:
@@ -347,7 +347,7 @@ class GossipService:
                 self._save_due.set()
             elif not isinstance(effect, StreamReply):
                 self._notify(effect)
-        self._rest.deadline = self._due_s()
+        self._timer_scope.deadline = self._due_s()
 
     def _send(self, effect: SendDatagram) -> list[Effect]:
         udp = self._udp
@@ -375,22 +375,22 @@ class GossipService:
             for on_member in self._on_member:
                 on_member(notification)
         elif isinstance(notification, NameConflict):
-            if self._nursery is not None and not self._settling:
-                self._settling = True
-                self._nursery.start_soon(self._settle_name, notification)
+            if self._nursery is not None and not self._resolving_conflict:
+                self._resolving_conflict = True
+                self._nursery.start_soon(self._resolve_conflict, notification)
         elif isinstance(notification, StateChanged):
             for on_state in self._on_state:
                 on_state(notification)
 
-    async def _settle_name(self, conflict: NameConflict) -> None:
+    async def _resolve_conflict(self, conflict: NameConflict) -> None:
         """Handle a newer node of the same name: another living one, or traces of an earlier start of this one."""
         if await self._name_check().find(self.settings.name, [conflict.address]) is None:
             self._perform(self.machine.reclaim_name(trio.current_time(), conflict))
         else:
-            self._give_up_name(conflict.address)
-        self._settling = False
+            self._report_name_taken(conflict.address)
+        self._resolving_conflict = False
 
-    def _give_up_name(self, taken_at: Address) -> None:
+    def _report_name_taken(self, taken_at: Address) -> None:
         logger.error("node name %s is already in use at %s:%s", self.settings.name, *taken_at)
         self.taken_at = taken_at
         self.name_taken.set()
@@ -436,9 +436,9 @@ class GossipService:
             trio.move_on_after(self.settings.config.stream_timeout_s),
             contextlib.suppress(OSError, trio.BrokenResourceError),
         ):
-            await self._answer(stream, stream.socket.getpeername()[:2])
+            await self._respond(stream, stream.socket.getpeername()[:2])
 
-    async def _answer(self, stream: trio.SocketStream, source: Address) -> None:
+    async def _respond(self, stream: trio.SocketStream, source: Address) -> None:
         frame = await receive_frame(stream)
         if not frame:
             return
@@ -450,17 +450,17 @@ class GossipService:
 
     # -- memory
 
-    async def _keep_identity(self, peers: tuple[Address, ...]) -> None:
+    async def _persist_identity(self, peers: tuple[Address, ...]) -> None:
         saved: tuple[Identity, tuple[Address, ...]] | None = None
         while True:
             with trio.move_on_after(PEERS_SAVE_INTERVAL_S):
                 await self._save_due.wait()
             self._save_due = trio.Event()
             live = [member.address for member in self.members()[1:] if member.state <= Status.SUSPECT]
-            peers = tuple(live[:PEERS_KEPT]) or peers
-            now = self.machine.identity, peers
-            if now != saved and await self._save(*now):
-                saved = now
+            peers = tuple(live[:SAVED_PEERS_MAX]) or peers
+            current = self.machine.identity, peers
+            if current != saved and await self._save(*current):
+                saved = current
 
     async def _save(self, identity: Identity, peers: tuple[Address, ...]) -> bool:
         """Save the identity; return whether it worked. A full disk is not fatal: the clock orders starts, too."""

@@ -19,7 +19,7 @@ FILE_NAME: Final = "gossip.json"
 logger = logging.getLogger("fofoca.gossip")
 
 
-class Saved(NamedTuple):
+class SavedIdentity(NamedTuple):
     """What a node knew of itself and others at its last start; nothing where the file is missing or broken."""
 
     name: str = ""
@@ -35,16 +35,16 @@ class GossipIdentity:
         self._name = name
         self.path = None if directory is None else directory / FILE_NAME
 
-    def last(self) -> Saved:
+    def last(self) -> SavedIdentity:
         if self.path is None or not self.path.exists():
-            return Saved()
+            return SavedIdentity()
         try:
-            kept = json.loads(self.path.read_bytes())
-            peers = tuple((str(host), int(port)) for host, port in kept["peers"])
-            return Saved(str(kept["name"]), int(kept["boot_epoch"]), str(kept.get("host", "")), peers)
+            stored = json.loads(self.path.read_bytes())
+            peers = tuple((str(host), int(port)) for host, port in stored["peers"])
+            return SavedIdentity(str(stored["name"]), int(stored["boot_epoch"]), str(stored.get("host", "")), peers)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             logger.warning("cannot read %s (%s); deriving the boot epoch from the clock", self.path, error)
-            return Saved()
+            return SavedIdentity()
 
     def load(self, wall_s: int) -> tuple[int, tuple[Address, ...]]:
         """Return (boot epoch of this start, last known peers)."""
@@ -54,11 +54,11 @@ class GossipIdentity:
     def save(self, identity: Identity, peers: tuple[Address, ...]) -> None:
         if self.path is None:
             return
-        kept = {
+        stored = {
             "name": identity.name,
             "host": identity.address[0],
             "boot_epoch": identity.boot_epoch,
             "incarnation": identity.incarnation,
             "peers": [list(peer) for peer in peers],
         }
-        write_durably(self.path, json.dumps(kept).encode())
+        write_durably(self.path, json.dumps(stored).encode())

@@ -16,11 +16,11 @@ import trio
 
 from cluster.config import FRAME_BYTES_MAX
 from cluster.membership import Address
-from node.base.http.connections import connected
+from node.base.http.connections import connect_to_ip
 
 IP_RECVERR: Final = 11
 IPV6_RECVERR: Final = 25
-ERRORS_A_TURN: Final = 64
+ERRORS_PER_READ: Final = 64
 LISTEN_BACKLOG: Final = 512
 _LENGTH: Final = struct.Struct("!I")
 
@@ -28,7 +28,7 @@ _LENGTH: Final = struct.Struct("!I")
 def read_refusals(udp: socket.socket) -> list[Address]:
     """Empty the socket's error queue; return the addresses that refused a datagram."""
     refused: list[Address] = []
-    for _ in range(ERRORS_A_TURN):
+    for _ in range(ERRORS_PER_READ):
         try:
             _, ancillary, _, target = udp.recvmsg(1, 512, socket.MSG_ERRQUEUE)
         except OSError:
@@ -74,7 +74,7 @@ async def connect(address: Address) -> trio.SocketStream:
         ipaddress.ip_address(host)
     except ValueError:
         return await trio.open_tcp_stream(host, port)
-    return await connected(host, port)
+    return await connect_to_ip(host, port)
 
 
 async def send_frame(stream: trio.SocketStream, frame: bytes) -> None:

@@ -18,47 +18,47 @@ INTERVAL_S = 0.25
 LOAD_INTERVAL_S = 1.0
 
 
-class _Pause(msgspec.Struct):
+class _Cooldown(msgspec.Struct):
     """The interval after a value was sent: the value to send at its end, and whether that may wait longer."""
 
-    said_s: float = -inf
+    sent_s: float = -inf
     value: bytes | None = None
     load: bool = True
     scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
 
     def end_s(self) -> float:
-        return self.said_s + (LOAD_INTERVAL_S if self.load else INTERVAL_S)
+        return self.sent_s + (LOAD_INTERVAL_S if self.load else INTERVAL_S)
 
 
 class GossipThrottle:
     """Passes published values on to gossip."""
 
-    def __init__(self, say: Callable[[str, bytes, bool], None], nursery: trio.Nursery) -> None:
-        self._say = say
+    def __init__(self, send: Callable[[str, bytes, bool], None], nursery: trio.Nursery) -> None:
+        self._send = send
         self._nursery = nursery
-        self._pauses: dict[str, _Pause] = {}
+        self._cooldowns: dict[str, _Cooldown] = {}
 
     def publish(self, key: str, value: bytes, load: bool = False) -> None:
         """Send a value now or after the key's interval, unless a newer one comes before. `load` has a longer
         interval."""
-        pause = self._pauses.get(key)
-        if pause is None:
-            pause = self._pauses[key] = _Pause()
-            self._nursery.start_soon(self._rest, key, pause)
-        pause.value, pause.load = value, pause.load and load
-        self._speak(key, pause)
-        pause.scope.deadline = pause.end_s()
+        cooldown = self._cooldowns.get(key)
+        if cooldown is None:
+            cooldown = self._cooldowns[key] = _Cooldown()
+            self._nursery.start_soon(self._run_cooldown, key, cooldown)
+        cooldown.value, cooldown.load = value, cooldown.load and load
+        self._send_if_due(key, cooldown)
+        cooldown.scope.deadline = cooldown.end_s()
 
-    async def _rest(self, key: str, pause: _Pause) -> None:
-        while trio.current_time() < pause.end_s():
-            with trio.CancelScope(deadline=pause.end_s()) as pause.scope:
+    async def _run_cooldown(self, key: str, cooldown: _Cooldown) -> None:
+        while trio.current_time() < cooldown.end_s():
+            with trio.CancelScope(deadline=cooldown.end_s()) as cooldown.scope:
                 await trio.sleep_forever()
-            self._speak(key, pause)
-        del self._pauses[key]
+            self._send_if_due(key, cooldown)
+        del self._cooldowns[key]
 
-    def _speak(self, key: str, pause: _Pause) -> None:
+    def _send_if_due(self, key: str, cooldown: _Cooldown) -> None:
         """Send the waiting value at the end of the interval; then another interval begins."""
-        if pause.value is not None and trio.current_time() >= pause.end_s():
-            value, load = pause.value, pause.load
-            pause.value, pause.load, pause.said_s = None, True, trio.current_time()
-            self._say(key, value, load)
+        if cooldown.value is not None and trio.current_time() >= cooldown.end_s():
+            value, load = cooldown.value, cooldown.load
+            cooldown.value, cooldown.load, cooldown.sent_s = None, True, trio.current_time()
+            self._send(key, value, load)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from node.base.http.heads import HeadTooLarge, Malformed, next_head, read_head, read_length
+from node.base.http.heads import HeadTooLarge, Malformed, next_head, parse_content_length, parse_head
 from node.base.http.streams import BufferedStream
 
 HEAD_BYTES_MAX = 8 * 1024
@@ -23,7 +23,7 @@ class Head(NamedTuple):
 
     def length(self) -> int:
         """Return the length of the body. Raises Malformed if it is not declared."""
-        length = read_length(self.fields.get("content-length", ""))
+        length = parse_content_length(self.fields.get("content-length", ""))
         if length is None:
             raise Malformed("Content-Length is missing or invalid")
         if "transfer-encoding" in self.fields:
@@ -34,8 +34,8 @@ class Head(NamedTuple):
 async def take_head(stream: BufferedStream) -> Head | None:
     """Take the next head; None where the connection ends instead. Malformed."""
     try:
-        head = await next_head(stream.buffer, stream.more, HEAD_BYTES_MAX)
-        line, fields = read_head(head or b"")
+        head = await next_head(stream.buffer, stream.receive_more, HEAD_BYTES_MAX)
+        line, fields = parse_head(head or b"")
     except HeadTooLarge:
         raise Malformed(f"the headers exceed {HEAD_BYTES_MAX:,} bytes") from None
     except Malformed:
@@ -53,7 +53,7 @@ async def take_head(stream: BufferedStream) -> Head | None:
 async def take_body(stream: BufferedStream, length: int) -> bytes:
     """Take the next `length` bytes; Malformed if fewer come."""
     while len(stream.buffer) < length:
-        if not await stream.more():
+        if not await stream.receive_more():
             raise Malformed("the connection closed in the middle of the body")
     body = bytes(stream.buffer[:length])
     del stream.buffer[:length]

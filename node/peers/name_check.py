@@ -21,19 +21,19 @@ from cluster.inquiry import Inquiry
 from cluster.membership import Address
 from node.peers.gossip_sockets import connect, receive_frame, send_frame
 
-ANSWER_S = 1.0
-OTHERS_S = 0.05
+TIMEOUT_S = 1.0
+STRAGGLER_WAIT_S = 0.05
 """How long to wait for others after the first answer: answers rarely differ."""
-ASKED_AT_ONCE_MAX = 16
+CONTACTS_MAX = 16
 
 T = TypeVar("T")
 
 
-class KnownName(msgspec.Struct, frozen=True):
+class NameInfo(msgspec.Struct, frozen=True):
     """What others know of a name: how many answered, its last start (0: none), the address of a living node with it,
     and what that start published."""
 
-    answered: int = 0
+    response_count: int = 0
     boot_epoch: int = 0
     alive_at: Address | None = None
     state: Mapping[str, bytes] = msgspec.field(default_factory=dict)
@@ -42,54 +42,60 @@ class KnownName(msgspec.Struct, frozen=True):
 class NameCheck:
     """The check at one node's start. `own`: the address where it will listen itself."""
 
-    def __init__(self, config: GossipConfig, key_ring: KeyRing | None, own: Address) -> None:
+    def __init__(self, config: GossipConfig, key_ring: KeyRing | None, local_address: Address) -> None:
         self._inquiry = Inquiry(config, key_ring, random.Random(secrets.randbits(256)))
-        self._own = own
+        self._local_address = local_address
 
-    async def ask(self, name: str, contacts: Iterable[Address]) -> KnownName:
+    async def query(self, name: str, contacts: Iterable[Address]) -> NameInfo:
         """Ask other nodes about the name, then check at the addresses they give whether a node of this name is
         there."""
         inquiry = self._inquiry
-        asked = [each for each in dict.fromkeys(contacts) if each != self._own][:ASKED_AT_ONCE_MAX]
-        answers = await _ask_all(
-            asked,
-            lambda: inquiry.what_is_known(name),
-            lambda question, reply: inquiry.record(question, reply, name),
+        targets = [each for each in dict.fromkeys(contacts) if each != self._local_address][:CONTACTS_MAX]
+        responses = await _query_all(
+            targets,
+            lambda: inquiry.record_request(name),
+            lambda question, reply: inquiry.read_record(question, reply, name),
         )
-        known = sorted((each for each in answers.values() if each is not None), key=lambda each: each.alive.boot_epoch)
-        return KnownName(
-            answered=len(answers),
-            boot_epoch=known[-1].alive.boot_epoch if known else 0,
-            alive_at=await self.find(name, {(each.alive.host, each.alive.port) for each in known}),
-            state={entry.key: entry.value for each in known for entry in each.entries if entry.value is not None},
+        records = sorted(
+            (each for each in responses.values() if each is not None), key=lambda each: each.alive.boot_epoch
+        )
+        return NameInfo(
+            response_count=len(responses),
+            boot_epoch=records[-1].alive.boot_epoch if records else 0,
+            alive_at=await self.find(name, {(each.alive.host, each.alive.port) for each in records}),
+            state={entry.key: entry.value for each in records for entry in each.entries if entry.value is not None},
         )
 
-    async def find(self, name: str, places: Iterable[Address]) -> Address | None:
+    async def find(self, name: str, addresses: Iterable[Address]) -> Address | None:
         """Return the first of these addresses, except this node's own, where the node of this name answers."""
         inquiry = self._inquiry
-        others = set(places) - {self._own}
-        there = await _ask_all(others, lambda: inquiry.are_you(name), inquiry.is_it) if others else {}
-        return next((place for place, is_it in there.items() if is_it), None)
+        others = set(addresses) - {self._local_address}
+        results = (
+            await _query_all(others, lambda: inquiry.identity_request(name), inquiry.confirms_identity)
+            if others
+            else {}
+        )
+        return next((address for address, confirmed in results.items() if confirmed), None)
 
 
-async def _ask_all(
-    contacts: Iterable[Address], question: Callable[[], bytes], read: Callable[[bytes, bytes], T]
+async def _query_all(
+    contacts: Iterable[Address], make_request: Callable[[], bytes], read: Callable[[bytes, bytes], T]
 ) -> dict[Address, T]:
     """Return the answers that came in time, by the address that was asked."""
-    answers: dict[Address, T] = {}
+    responses: dict[Address, T] = {}
 
-    async def ask(contact: Address, patience: trio.CancelScope) -> None:
+    async def query_one(contact: Address, timeout: trio.CancelScope) -> None:
         try:
             async with await connect(contact) as stream:
-                asked = question()
-                await send_frame(stream, asked)
-                answers[contact] = read(asked, await receive_frame(stream))
+                request = make_request()
+                await send_frame(stream, request)
+                responses[contact] = read(request, await receive_frame(stream))
         except (OSError, trio.BrokenResourceError, BadPacket):
             return
-        patience.deadline = min(patience.deadline, trio.current_time() + OTHERS_S)
+        timeout.deadline = min(timeout.deadline, trio.current_time() + STRAGGLER_WAIT_S)
 
-    with trio.move_on_after(ANSWER_S) as patience:
+    with trio.move_on_after(TIMEOUT_S) as timeout:
         async with trio.open_nursery() as nursery:
             for contact in contacts:
-                nursery.start_soon(ask, contact, patience)
-    return answers
+                nursery.start_soon(query_one, contact, timeout)
+    return responses

@@ -22,7 +22,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from cluster.encryption import SESSION_BYTES, BodySealer, KeyRing
+from cluster.encryption import SESSION_BYTES, BodyCipher, KeyRing
 from cluster.errors import BadPacket
 from node.base import logs
 from node.base.errors import AgentUnreachable, Busy, CallerError, PeerRefused, PeerUnreachable
@@ -30,7 +30,7 @@ from node.peers.connections import ConnectionPool
 from scheduler.model.timeline import HomeIndex, Timeline
 
 BODY_BYTES_MAX = 16 << 20
-STRANGERS_BODY_BYTES_MAX = 64 << 10
+UNTRUSTED_BODY_BYTES_MAX = 64 << 10
 TICKET = b"large body"
 CALLS_PER_METHOD_MAX = 256  # unanswered calls of one method to one node; many are long polls
 MEMBERS_MAX = 20_000
@@ -49,27 +49,27 @@ class PlainBodies:
     def __init__(self, sender: str) -> None:
         self._sender = sender
 
-    def seal(self, body: bytes, reply_to: bytes = b"") -> bytes:
+    def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
         """Return the body with its sender's name."""
         return _encode((self._sender, body))
 
-    def open(self, sealed: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
+    def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
         """Return (sender, body); BadPacket for anything else."""
         try:
-            return _decode_plain(sealed)
+            return _decode_plain(encrypted)
         except msgspec.DecodeError as error:
             raise BadPacket("malformed", str(error)) from None
 
-    def nonce_of(self, sealed: bytes) -> bytes:
+    def nonce_of(self, encrypted: bytes) -> bytes:
         """Return nothing: replies are not bound."""
         return b""
 
 
-def body_sealer(name: str, ring: KeyRing | None) -> BodySealer | PlainBodies:
+def body_cipher(name: str, ring: KeyRing | None) -> BodyCipher | PlainBodies:
     """Return what seals this node's bodies: with the cluster's keys, or plainly where there are none."""
     if ring is None:
         return PlainBodies(name)
-    return BodySealer(ring, name, secrets.token_bytes(SESSION_BYTES), clock=time.time)
+    return BodyCipher(ring, name, secrets.token_bytes(SESSION_BYTES), clock=time.time)
 
 
 class _Call(msgspec.Struct, frozen=True, array_like=True):
@@ -79,7 +79,7 @@ class _Call(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
-class _Answer(msgspec.Struct, frozen=True, array_like=True):
+class _Response(msgspec.Struct, frozen=True, array_like=True):
     refusal: str  # empty: carried out
     payload: bytes
 
@@ -87,13 +87,13 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_call = msgspec.msgpack.Decoder(_Call).decode
 _decode_plain = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
-_decode_answer = msgspec.msgpack.Decoder(_Answer).decode
+_decode_response = msgspec.msgpack.Decoder(_Response).decode
 
 
 class Peers:
-    def __init__(self, name: str, sealer: BodySealer | PlainBodies, connections: ConnectionPool | None = None) -> None:
+    def __init__(self, name: str, cipher: BodyCipher | PlainBodies, connections: ConnectionPool | None = None) -> None:
         self.name = name
-        self._sealer = sealer
+        self._cipher = cipher
         self._connections = connections or ConnectionPool()
         self._addresses: dict[str, str] = {}
         self._homes = HomeIndex()
@@ -124,7 +124,7 @@ class Peers:
         if number is not None:
             self._homes.set(name, number, timelines, boot_epoch)
 
-    def set_own_home(self, number: int, timelines: Sequence[Timeline], boot_epoch: int = 0) -> None:
+    def set_local_home(self, number: int, timelines: Sequence[Timeline], boot_epoch: int = 0) -> None:
         self._homes.set(self.name, number, timelines, boot_epoch)
 
     def remove_member(self, name: str) -> None:
@@ -144,36 +144,38 @@ class Peers:
         """Call a method on another node. Raises PeerUnreachable, PeerRefused; Busy when too many calls wait for it."""
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         call = _Call(node, method, timeout_s, payload)
-        with _counted(self._outbound, (node, method), f"Too many calls to node {node} are pending. Try again later."):
+        with _limit_concurrency(
+            self._outbound, (node, method), f"Too many calls to node {node} are pending. Try again later."
+        ):
             with trio.move_on_after(timeout_s):
-                answer = await self._carry_out(self.name, call) if node == self.name else await self._send(call)
-                if answer.refusal:
-                    raise PeerRefused(node, answer.refusal)
-                return answer.payload
+                response = await self._execute(self.name, call) if node == self.name else await self._send(call)
+                if response.refusal:
+                    raise PeerRefused(node, response.refusal)
+                return response.payload
         raise PeerUnreachable(node, f"{method} timed out after {timeout_s:g} s")
 
-    async def _send(self, call: _Call) -> _Answer:
+    async def _send(self, call: _Call) -> _Response:
         address = self.address_of(call.to)
         if address is None:
             raise PeerUnreachable(call.to, "its address is unknown")
-        sealed = self._sealer.seal(_encode(call))
-        ticket = self._new_ticket() if len(sealed) > STRANGERS_BODY_BYTES_MAX else None
+        encrypted = self._cipher.encrypt(_encode(call))
+        ticket = self._new_ticket() if len(encrypted) > UNTRUSTED_BODY_BYTES_MAX else None
         try:
-            status, body = await self._connections.post(address, sealed, call.timeout_s, BODY_BYTES_MAX, ticket)
+            status, body = await self._connections.post(address, encrypted, call.timeout_s, BODY_BYTES_MAX, ticket)
         except AgentUnreachable as error:
             raise PeerUnreachable(call.to, str(error)) from None
         if status != 200:
             raise PeerRefused(call.to, f"it responded with HTTP status {status}")
         try:
-            sender, reply = self._sealer.open(body, self._sealer.nonce_of(sealed))
-            answer = _decode_answer(reply)
+            sender, reply = self._cipher.decrypt(body, self._cipher.nonce_of(encrypted))
+            response = _decode_response(reply)
         except (BadPacket, msgspec.DecodeError) as error:
             raise PeerRefused(
                 call.to, f"cannot decrypt its response ({error}); it may belong to another cluster"
             ) from None
         if sender != call.to:
             raise PeerRefused(call.to, f"node {sender} responded instead; check the address")
-        return answer
+        return response
 
     # --- being called
 
@@ -188,7 +190,7 @@ class Peers:
         self._register_rest = register_rest
 
     def _new_ticket(self) -> str:
-        return base64.b64encode(self._sealer.seal(TICKET)).decode("ascii")
+        return base64.b64encode(self._cipher.encrypt(TICKET)).decode("ascii")
 
     def body_bytes_max(self, ticket: str | None) -> int:
         """Return how large a body may be, before it is read: only a sender with a good ticket may send a large one.
@@ -197,14 +199,14 @@ class Peers:
         """
         if ticket is not None:
             with suppress(BadPacket, binascii.Error, UnicodeEncodeError):
-                if self._sealer.open(base64.b64decode(ticket.encode("ascii"), validate=True))[1] == TICKET:
+                if self._cipher.decrypt(base64.b64decode(ticket.encode("ascii"), validate=True))[1] == TICKET:
                     return BODY_BYTES_MAX
-        return STRANGERS_BODY_BYTES_MAX
+        return UNTRUSTED_BODY_BYTES_MAX
 
     async def handle(self, body: bytes) -> tuple[int, bytes]:
         """Carry out a received call; return the HTTP status and body of the answer. Never raises for bad bodies."""
         try:
-            sender, plain = self._sealer.open(body)
+            sender, plain = self._cipher.decrypt(body)
             call = _decode_call(plain)
         except BadPacket as error:
             return self._refuse(error.reason, str(error))
@@ -212,45 +214,45 @@ class Peers:
             return self._refuse("malformed", str(error))
         if call.to != self.name:
             return self._refuse("misdirected", f"node {sender} addressed the call to node {call.to[:64]}")
-        answer = _Answer(f"timed out after {call.timeout_s:g} s", b"")
+        response = _Response(f"timed out after {call.timeout_s:g} s", b"")
         try:
-            with _counted(self._inbound, (sender, call.method), "too many concurrent calls"):
+            with _limit_concurrency(self._inbound, (sender, call.method), "too many concurrent calls"):
                 with trio.move_on_after(min(max(call.timeout_s, 0.0), TIMEOUT_S_MAX)):
-                    answer = await self._carry_out(sender, call)
+                    response = await self._execute(sender, call)
         except Busy as error:
-            answer = _Answer(str(error), b"")
-        return 200, self._sealer.seal(_encode(answer), self._sealer.nonce_of(body))
+            response = _Response(str(error), b"")
+        return 200, self._cipher.encrypt(_encode(response), self._cipher.nonce_of(body))
 
-    def _refuse(self, reason: str, why: str) -> tuple[int, bytes]:
+    def _refuse(self, reason: str, detail: str) -> tuple[int, bytes]:
         self.refused[reason] += 1
         if reason == "key":
             self.unknown_key.set()
-        log.warning("rejected a call from a node", reason=reason, why=why)
+        log.warning("rejected a call from a node", reason=reason, why=detail)
         return 401, b""
 
-    async def _carry_out(self, sender: str, call: _Call) -> _Answer:
+    async def _execute(self, sender: str, call: _Call) -> _Response:
         if call.method not in self._methods and self._register_rest is not None:
             await self._register_rest()
         handler = self._methods.get(call.method)
         if handler is None:
-            return _Answer(f"there is no method {call.method[:80]!r}", b"")
+            return _Response(f"there is no method {call.method[:80]!r}", b"")
         try:
-            return _Answer("", await handler(sender, call.payload))
+            return _Response("", await handler(sender, call.payload))
         except (CallerError, Busy, PeerRefused, PeerUnreachable) as error:
-            return _Answer(str(error), b"")
+            return _Response(str(error), b"")
         except msgspec.DecodeError as error:
             log.warning("cannot decode a call", method=call.method, sender=sender, why=str(error))
-            return _Answer(f"cannot decode {call.method}, possibly because of a version mismatch: {error}", b"")
+            return _Response(f"cannot decode {call.method}, possibly because of a version mismatch: {error}", b"")
         except Exception:  # A bug in one method must not end the agent; its log has it.
             log.exception("RPC method failed", method=call.method, sender=sender)
-            return _Answer(f"internal error in {call.method}; see that node's log", b"")
+            return _Response(f"internal error in {call.method}; see that node's log", b"")
 
     async def close(self) -> None:
         self._connections.close()
 
 
 @contextmanager
-def _counted(counter: Counter[tuple[str, str]], key: tuple[str, str], busy: str) -> Iterator[None]:
+def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], busy: str) -> Iterator[None]:
     if counter[key] >= CALLS_PER_METHOD_MAX:
         raise Busy(busy)
     counter[key] += 1
@@ -262,14 +264,14 @@ def _counted(counter: Counter[tuple[str, str]], key: tuple[str, str], busy: str)
             del counter[key]
 
 
-async def of_all(nodes: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Ask several nodes at once; return what `ask` made of each."""
-    answers: dict[str, T] = {}
+    results: dict[str, T] = {}
 
-    async def one(node: str) -> None:
-        answers[node] = await ask(node)
+    async def call_one(node: str) -> None:
+        results[node] = await call(node)
 
     async with trio.open_nursery() as nursery:
         for node in nodes:
-            nursery.start_soon(one, node)
-    return answers
+            nursery.start_soon(call_one, node)
+    return results

@@ -18,9 +18,9 @@ from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 
-TELL_TIMEOUT_S = 2.0
+SYNC_TIMEOUT_S = 2.0
 VERSION_MAX = 1 << 53
 
 log = logs.get("peers")
@@ -52,8 +52,8 @@ class SharedMap(Generic[E]):
         self._rank = rank
         self._path = path
         self._entries: dict[str, E] = {}
-        self._kept = True
-        self._keeping = trio.Lock()
+        self._persisted = True
+        self._write_lock = trio.Lock()
         try:
             self._entries = {key(entry): entry for entry in sorted(decode(path.read_bytes()), key=rank)}
         except FileNotFoundError:
@@ -69,46 +69,46 @@ class SharedMap(Generic[E]):
         """Take over what is newer; return those entries."""
         newer: dict[str, E] = {}
         for entry in entries:
-            known = self._entries.get(key := self.key(entry))
-            if known is None or self._rank(entry) > self._rank(known):
+            current = self._entries.get(key := self.key(entry))
+            if current is None or self._rank(entry) > self._rank(current):
                 self._entries[key] = newer[key] = entry
-        self._kept = self._kept and not newer
+        self._persisted = self._persisted and not newer
         return list(newer.values())
 
     def assign(self, entry: E) -> E:
         """Have an entry replace what is known, whatever its version; return it with its new one."""
-        known = self._entries.get(self.key(entry))
-        version = max(self._rank(entry)[0], self._rank(known)[0] + 1 if known else 0)
+        current = self._entries.get(self.key(entry))
+        version = max(self._rank(entry)[0], self._rank(current)[0] + 1 if current else 0)
         entry = msgspec.structs.replace(entry, version=version)
         self.merge([entry])
         return entry
 
-    async def give(self, entry: E, *, for_now: bool = False) -> E:
+    async def put(self, entry: E, *, keep_on_error: bool = False) -> E:
         """`assign` with the time as version, durably. OSError with nothing changed, or changed `for_now`."""
-        known = self._entries.get(key := self.key(entry))
+        current = self._entries.get(key := self.key(entry))
         entry = self.assign(msgspec.structs.replace(entry, version=int(time.time() * 1000)))
         try:
-            await self.keep()
+            await self.persist()
         except OSError:
-            if not for_now and self._entries.get(key) is entry:
+            if not keep_on_error and self._entries.get(key) is entry:
                 del self._entries[key]
-                self._entries |= {key: known} if known is not None else {}
+                self._entries |= {key: current} if current is not None else {}
             raise
         return entry
 
-    async def keep(self) -> None:
+    async def persist(self) -> None:
         """Make what is known now durable, if it is not; OSError."""
-        async with self._keeping:
-            if not self._kept:
-                self._kept = True
+        async with self._write_lock:
+            if not self._persisted:
+                self._persisted = True
                 try:
                     await trio.to_thread.run_sync(write_durably, self._path, encode(self._entries.values()))
                 except BaseException:
-                    self._kept = False
+                    self._persisted = False
                     raise
 
 
-async def _nothing_more(former: object, entry: object) -> None:
+async def _ignore_merge(former: object, entry: object) -> None:
     """What most maps do with news."""
 
 
@@ -122,43 +122,43 @@ class MapExchange(Generic[E]):
         method: str,
         peers: Peers,
         alive: Callable[[], Iterable[str]],
-        took: Callable[[E | None, E], Awaitable[None]] = _nothing_more,
+        on_merged: Callable[[E | None, E], Awaitable[None]] = _ignore_merge,
     ) -> None:
         self._map = shared
         self._method = method
         self._peers = peers
         self._alive = alive
-        self._took = took
+        self._on_merged = on_merged
         peers.register(method, self._on_entries)
 
-    async def tell_all(self, *entries: E) -> None:
+    async def broadcast(self, *entries: E) -> None:
         """Tell all nodes these entries, and take over what they answer with: all that they know."""
-        await of_all(self._alive(), lambda node: self._exchange(node, entries))
+        await call_all(self._alive(), lambda node: self._exchange(node, entries))
 
-    async def tell(self, node: str) -> bool:
+    async def sync_with(self, node: str) -> bool:
         """Exchange everything with a node that appeared; return whether it responded."""
         return await self._exchange(node, self._map.entries())
 
     async def _exchange(self, node: str, entries: Iterable[E]) -> bool:
         try:
-            answer = await self._peers.call(node, self._method, encode(entries), TELL_TIMEOUT_S)
-            await self.take(self._map.decode(answer))
+            response = await self._peers.call(node, self._method, encode(entries), SYNC_TIMEOUT_S)
+            await self.apply(self._map.decode(response))
         except (PeerError, Busy, ValueError) as error:  # it is told again when it comes up the next time
             log.info("cannot synchronize a shared map with a node", what=self._method, node=node, why=str(error))
             return False
         return True
 
     async def _on_entries(self, sender: str, payload: bytes) -> bytes:
-        await self.take(self._map.decode(payload))
+        await self.apply(self._map.decode(payload))
         return encode(self._map.entries())
 
-    async def take(self, entries: Iterable[E]) -> None:
+    async def apply(self, entries: Iterable[E]) -> None:
         """Take over what is newer, as far as the disk lets us durably."""
         former = {self._map.key(entry): entry for entry in self._map.entries()}
         newer = self._map.merge(entries)
         try:
-            await self._map.keep()
+            await self._map.persist()
         except OSError as error:
             log.error("cannot write a shared map", what=self._method, why=str(error))
         for entry in newer:
-            await self._took(former.get(self._map.key(entry)), entry)
+            await self._on_merged(former.get(self._map.key(entry)), entry)

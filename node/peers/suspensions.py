@@ -13,9 +13,9 @@ from typing import Annotated
 
 import msgspec
 
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import DiskFull
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import VERSION_MAX, MapExchange, SharedMap
 from scheduler.model.events import SuspensionsChanged
 
@@ -74,18 +74,18 @@ class Suspensions:
         Raises DiskFull, with nothing changed, if this node cannot store the change.
         """
         try:
-            await self._map.give(Suspension(user, suspended, by, time.time()))
+            await self._map.put(Suspension(user, suspended, by, time.time()))
         except OSError as error:
             raise DiskFull(f"cannot store the change on this node ({error.strerror}); try another node") from None
         finally:
             self._refresh()
-        confirmed = await of_all(self._alive(), self.sync)
+        confirmed = await call_all(self._alive(), self.sync)
         return sorted(node for node in confirmed if not confirmed[node])
 
     async def sync(self, node: str) -> bool:
         """Exchange the list with a node, and return whether it responded. If it did not, `retry` repeats this."""
         self._unconfirmed.discard(node)
-        confirmed = await self._exchange.tell(node)
+        confirmed = await self._exchange.sync_with(node)
         if not confirmed:
             self._unconfirmed.add(node)
         return confirmed
@@ -93,10 +93,10 @@ class Suspensions:
     async def retry(self) -> None:
         """Repeat failed exchanges with reachable nodes until cancelled."""
         while True:
-            await rest(RETRY_S)
+            await aligned_sleep(RETRY_S)
             self._unconfirmed.intersection_update(self._alive())
             if self._map.entries():
-                await of_all(tuple(self._unconfirmed), self.sync)
+                await call_all(tuple(self._unconfirmed), self.sync)
 
     async def _on_entry(self, _former: Suspension | None, _entry: Suspension) -> None:
         self._refresh()

@@ -14,15 +14,15 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import Busy, DiskFull, PeerError
 from node.base.host.durable_file import write_durably
 from node.base.host.set_aside import set_aside_if_damaged
 from node.base.security.tokens import Claims
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 
 METHOD = "tokens.revoked"
-TELL_TIMEOUT_S = 2.0
+SYNC_TIMEOUT_S = 2.0
 SEEN_MAX = 10_000
 REVOKED_MAX = 100_000
 RETRY_S = 10.0
@@ -46,7 +46,7 @@ _decode_revoked = msgspec.msgpack.Decoder(dict[str, int]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class TokenRegister:
+class TokenRegistry:
     """Of one node. `path` None: in memory."""
 
     def __init__(self, path: Path | None, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
@@ -57,14 +57,14 @@ class TokenRegister:
         self._revoked: dict[str, int] = {}
         self._changed = trio.Event()
         self._writing = trio.Lock()
-        self._owed: set[str] = set()
+        self._retry_nodes: set[str] = set()
         """Nodes that did not answer, and have to be told again."""
         self.revision = 0
         """The number of changes to the revoked tokens."""
         if path is not None and path.exists():
             try:
-                held = _decode(path.read_bytes())
-                self._seen, self._revoked = {each.id: each for each in held.seen}, dict(held.revoked)
+                stored = _decode(path.read_bytes())
+                self._seen, self._revoked = {each.id: each for each in stored.seen}, dict(stored.revoked)
             except (OSError, msgspec.MsgspecError) as error:
                 log.error(
                     "cannot read the revoked tokens; recovering them from other nodes", path=str(path), why=str(error)
@@ -72,10 +72,10 @@ class TokenRegister:
                 set_aside_if_damaged(path, error)
         peers.register(METHOD, self._on_revoked)
 
-    def revoked(self, id_: str) -> bool:
+    def is_revoked(self, id_: str) -> bool:
         return id_ in self._revoked
 
-    def saw(self, claims: Claims) -> bool:
+    def record_use(self, claims: Claims) -> bool:
         """Remember a valid token that was used; return whether it is new."""
         if claims.id in self._seen:
             return False
@@ -95,37 +95,37 @@ class TokenRegister:
 
         Raises DiskFull if it could be saved nowhere and no other node knows it: then only this agent refuses the token.
         """
-        self._take({id_: expires_unix_s})
+        self._merge({id_: expires_unix_s})
         failed = await self._write()
-        told = await of_all(self._alive(), self.tell)
-        if failed and not any(told.values()):
+        responses = await call_all(self._alive(), self.sync_with)
+        if failed and not any(responses.values()):
             raise DiskFull(
                 f"Token {id_} is revoked, but the revocation cannot be saved ({failed}). "
                 "The token becomes valid again if this agent restarts before the write succeeds."
             )
-        return sorted(node for node, answered in told.items() if not answered)
+        return sorted(node for node, responded in responses.items() if not responded)
 
-    async def tell(self, node: str) -> bool:
+    async def sync_with(self, node: str) -> bool:
         """Exchange revoked tokens with a node; return whether it answered. If not, it is asked again while it lives."""
-        self._owed.discard(node)
+        self._retry_nodes.discard(node)
         try:
-            answer = await self._peers.call(node, METHOD, _encode(self._revoked), TELL_TIMEOUT_S)
-            self._take(_decode_revoked(answer))
+            response = await self._peers.call(node, METHOD, _encode(self._revoked), SYNC_TIMEOUT_S)
+            self._merge(_decode_revoked(response))
         except (PeerError, Busy, msgspec.DecodeError) as error:
             if NO_METHOD not in str(error):
-                self._owed.add(node)
+                self._retry_nodes.add(node)
             return False
         return True
 
-    async def tell_again(self) -> None:
+    async def retry_forever(self) -> None:
         """Tell nodes that did not answer, until cancelled. Nodes that are gone are told when they appear again."""
         while True:
-            await rest(RETRY_S)
-            self._owed.intersection_update(self._alive())
-            for node in tuple(self._owed):
-                await self.tell(node)
+            await aligned_sleep(RETRY_S)
+            self._retry_nodes.intersection_update(self._alive())
+            for node in tuple(self._retry_nodes):
+                await self.sync_with(node)
 
-    async def keep(self) -> None:
+    async def persist_forever(self) -> None:
         """Save changes until cancelled, and try again if that fails."""
         while True:
             await self._changed.wait()
@@ -135,14 +135,14 @@ class TokenRegister:
                 await trio.sleep(RETRY_S)
 
     async def _on_revoked(self, _sender: str, payload: bytes) -> bytes:
-        self._take(_decode_revoked(payload))
+        self._merge(_decode_revoked(payload))
         return _encode(self._revoked)
 
-    def _take(self, revoked: dict[str, int]) -> None:
-        new = {id_: expires for id_, expires in revoked.items() if id_ not in self._revoked}
+    def _merge(self, is_revoked: dict[str, int]) -> None:
+        new = {id_: expires for id_, expires in is_revoked.items() if id_ not in self._revoked}
         if new:
             self._revoked |= new
-            for id_ in _soonest(self._revoked, len(self._revoked) - REVOKED_MAX):
+            for id_ in _first_to_expire(self._revoked, len(self._revoked) - REVOKED_MAX):
                 del self._revoked[id_]
             self.revision += 1
             self._changed.set()
@@ -161,5 +161,5 @@ class TokenRegister:
         return ""
 
 
-def _soonest(revoked: dict[str, int], count: int) -> Iterable[str]:
+def _first_to_expire(revoked: dict[str, int], count: int) -> Iterable[str]:
     return sorted(revoked, key=revoked.__getitem__)[: max(0, count)]

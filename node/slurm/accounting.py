@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from node.base.notation.quantities import format_elapsed
-from node.slurm.columns import Column, Field, by_widths, plain
-from node.slurm.job_columns import allocated, by_name, group_name, moment, requested
-from node.slurm.jobs import Line, lines
+from node.slurm.columns import Column, Field, by_widths, normalize_name
+from node.slurm.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
+from node.slurm.jobs import JobRow, lines
 
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"
@@ -21,13 +21,13 @@ Steps = Callable[[Mapping[str, Any]], Sequence[Mapping[str, Any]]]
 """Returns what `GET /v1/jobs/ID/steps` tells of a job."""
 
 
-class Record(NamedTuple):
+class AccountingRecord(NamedTuple):
     """A job or one of its steps; `step` is "" for the job itself. `name`, `tasks`: of a step that `srun` started.
 
     `worst_code`: the highest exit code of the job's steps.
     """
 
-    line: Line
+    line: JobRow
     step: str = ""
     name: str = ""
     tasks: int = 1
@@ -38,78 +38,82 @@ class Record(NamedTuple):
         return f"{self.line.id}.{self.step}" if self.step else self.line.id
 
 
-def records(jobs: Sequence[dict[str, Any]], steps_of: Steps | None) -> Iterator[Record]:
+def records(jobs: Sequence[dict[str, Any]], steps_of: Steps | None) -> Iterator[AccountingRecord]:
     """Yield the jobs, each followed by its steps: what the script itself used is the step `batch`."""
     for job in jobs:
-        told = steps_of(job) if steps_of is not None else ()
+        task_reports = steps_of(job) if steps_of is not None else ()
         for line in lines(job):
-            own = next((each for each in told if each["task"] == (line.index or 0)), {})
-            yield Record(line, worst_code=max((each["code"] for each in own.get("steps", ())), default=0))
+            task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
+            yield AccountingRecord(
+                line, worst_code=max((each["code"] for each in task_report.get("steps", ())), default=0)
+            )
             if steps_of is not None:
-                yield from _steps(line, told)
+                yield from _steps(line, task_reports)
 
 
-def running_steps(line: Line, steps_of: Steps) -> Iterator[Line]:
+def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:
     """Yield the steps of a job's line that run now, each as a line with an id and a name of its own."""
     for record in _steps(line, steps_of(line.job)):
         if record.line.state == "RUNNING":
             name = record.step if record.step == "batch" else record.name
-            own = {"id": record.id, "name": name, "asked": {**line.asked, "title": ""}}
-            yield record.line.but(job={**line.job, **own}, index=None)
+            overrides = {"id": record.id, "name": name, "asked": {**line.asked, "title": ""}}
+            yield record.line.replace(job={**line.job, **overrides}, index=None)
 
 
-def _steps(line: Line, told: Sequence[Mapping[str, Any]]) -> Iterator[Record]:
+def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[AccountingRecord]:
     """Yield what ran of a job's line, or of its element: the script itself, and what it started."""
     if not line.start_unix_s:
         return
-    own = next((each for each in told if each["task"] == (line.index or 0)), {})
-    if not line.end_unix_s and own:
-        line = line.but(result={"cpu_ns": own["cpu_s"] * 1e9, "memory_peak_bytes": own["memory_bytes"]})
+    task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
+    if not line.end_unix_s and task_report:
+        line = line.replace(
+            result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
+        )
     if line.asked.get("directory"):
-        yield Record(_batch(line), "batch", line.name, line.tasks)
+        yield AccountingRecord(_batch(line), "batch", line.name, line.tasks)
     else:
-        yield Record(line, "0", line.name, line.tasks)
-    yield from (_step(line, each) for each in own.get("steps", ()))
+        yield AccountingRecord(line, "0", line.name, line.tasks)
+    yield from (_step(line, each) for each in task_report.get("steps", ()))
 
 
-def _batch(line: Line) -> Line:
+def _batch(line: JobRow) -> JobRow:
     """Return the script itself, which runs on the first of the job's nodes."""
     killed = line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL
     state = "CANCELLED" if killed or line.state == "PREEMPTED" else line.state
-    return line.but(state=state, nodes=line.nodes[:1])
+    return line.replace(state=state, nodes=line.nodes[:1])
 
 
-def _exit_code(record: Record) -> str:
+def _exit_code(record: AccountingRecord) -> str:
     """As there, 128 is taken off a code that has it."""
     of_script = not record.step or (record.step == "batch" and record.line.crash)
     code, _, number = (record.line.exit_code if of_script else record.line.step_exit_code).partition(":")
     return f"{int(code) % 128}:{number}"
 
 
-def _step(line: Line, told: Mapping[str, Any]) -> Record:
+def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
     """Return a step as a line of its own."""
-    code = told["code"]
-    ended = told["ended_unix_s"] or line.end_unix_s
+    code = step_report["code"]
+    end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
     state = "CANCELLED" if code == 128 + signal.SIGKILL else "FAILED" if code else "COMPLETED"
-    if not told["ended_unix_s"]:
+    if not step_report["ended_unix_s"]:
         state = "CANCELLED" if line.end_unix_s else "RUNNING"
     result = {
         "exit_code": code,
         "signal": code - 128 if 128 < code < 128 + signal.NSIG else 0,
-        "cpu_ns": told["cpu_s"] * 1e9,
-        "memory_peak_bytes": told["peak_bytes"],
+        "cpu_ns": step_report["cpu_s"] * 1e9,
+        "memory_peak_bytes": step_report["peak_bytes"],
     }
-    own = line.but(
+    step_line = line.replace(
         state=state,
-        nodes=tuple(told["nodes"]),
-        start_unix_s=told["started_unix_s"],
-        end_unix_s=ended,
+        nodes=tuple(step_report["nodes"]),
+        start_unix_s=step_report["started_unix_s"],
+        end_unix_s=end_unix_s,
         result=result,
     )
-    return Record(own, str(told["id"]), told["name"], told["tasks"])
+    return AccountingRecord(step_line, str(step_report["id"]), step_report["name"], step_report["tasks"])
 
 
-def _state(record: Record) -> str:
+def _state(record: AccountingRecord) -> str:
     line = record.line
     if line.state == "CANCELLED" and not record.step:
         return f"CANCELLED by {line.asked.get('uid') or 0}"
@@ -124,53 +128,53 @@ def _cpu(seconds: float) -> str:
     return f"{int(minutes):02}:{rest:06.3f}"
 
 
-def _used(record: Record, field: str) -> float:
+def _used(record: AccountingRecord, field: str) -> float:
     return float(record.line.result.get(field) or 0) if record.step else 0.0
 
 
-def _limit(line: Line) -> str:
+def _limit(line: JobRow) -> str:
     limit_s = line.asked.get("time_limit_s")
     return "UNLIMITED" if limit_s is None else format_elapsed(limit_s)
 
 
-def _kilobytes(record: Record) -> str:
+def _kilobytes(record: AccountingRecord) -> str:
     peak = _used(record, "memory_peak_bytes")
     return f"{int(peak) >> 10}K" if peak else ""
 
 
-def _tres(record: Record) -> str:
+def _tres(record: AccountingRecord) -> str:
     """What a step used, as Slurm's "trackable resources"."""
     if not record.step:
         return ""
     return f"cpu={format_elapsed(_used(record, 'cpu_ns') / 1e9)},mem={_kilobytes(record) or '0'}"
 
 
-def _job_only(value: Callable[[Line], str]) -> Callable[[Record], str]:
+def _job_only(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str]:
     """A step leaves these empty, as there."""
     return lambda record: "" if record.step else value(record.line)
 
 
-def _of_line(value: Callable[[Line], str]) -> Callable[[Record], str]:
+def _of_line(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str]:
     return lambda record: value(record.line)
 
 
-def _allocated(record: Record) -> str:
+def _allocated(record: AccountingRecord) -> str:
     """A step is not billed."""
     if not record.line.start_unix_s:
         return ""
-    tres = by_name(allocated(record.line))
+    tres = sort_tres(allocated(record.line))
     return ",".join(each for each in tres.split(",") if not (record.step and each.startswith("billing=")))
 
 
-def _layout(record: Record) -> str:
+def _layout(record: AccountingRecord) -> str:
     return {"": "", "batch": "Unknown"}.get(record.step, "Cyclic")
 
 
-def _raw_id(record: Record) -> str:
+def _raw_id(record: AccountingRecord) -> str:
     return f"{record.line.number}.{record.step}" if record.step else str(record.line.number)
 
 
-_TABLE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
+_TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     # name, width (to the left where negative), value
     ("JobID", -12, lambda record: record.id),
     ("JobIDRaw", -12, _raw_id),
@@ -187,10 +191,10 @@ _TABLE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("UID", 6, _job_only(lambda line: str(line.asked.get("uid") or ""))),
     ("GID", 6, _job_only(lambda line: str(line.asked.get("gid") or ""))),
     ("Group", 9, _job_only(lambda line: group_name(line.asked.get("gid") or 0))),
-    ("Submit", 19, _of_line(lambda line: moment(line.job["submitted_unix_s"]))),
-    ("Eligible", 19, _of_line(lambda line: moment(line.job["submitted_unix_s"]))),
-    ("Start", 19, _of_line(lambda line: moment(line.start_unix_s, "Unknown"))),
-    ("End", 19, _of_line(lambda line: moment(line.end_unix_s, "Unknown"))),
+    ("Submit", 19, _of_line(lambda line: format_timestamp(line.job["submitted_unix_s"]))),
+    ("Eligible", 19, _of_line(lambda line: format_timestamp(line.job["submitted_unix_s"]))),
+    ("Start", 19, _of_line(lambda line: format_timestamp(line.start_unix_s, "Unknown"))),
+    ("End", 19, _of_line(lambda line: format_timestamp(line.end_unix_s, "Unknown"))),
     ("Elapsed", 10, _of_line(lambda line: format_elapsed(line.run_s()))),
     ("ElapsedRaw", 10, _of_line(lambda line: str(int(line.run_s())))),
     ("Timelimit", 10, _job_only(_limit)),
@@ -212,10 +216,10 @@ _TABLE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("NNodes", 8, _of_line(lambda line: str(line.node_count))),
     ("NCPUS", 10, _of_line(lambda line: str(line.cpus))),
     ("NTasks", 8, lambda record: str(record.tasks if record.step != "batch" else 1) if record.step else ""),
-    ("ReqCPUS", 8, _of_line(lambda line: str(line.cpus_asked))),
+    ("ReqCPUS", 8, _of_line(lambda line: str(line.requested_cpus))),
     ("ReqNodes", 8, _of_line(lambda line: str(line.node_count))),
     ("ReqMem", 10, _job_only(lambda line: requested(line).split(",")[1].removeprefix("mem="))),
-    ("ReqTRES", 10, _job_only(lambda line: by_name(requested(line)))),
+    ("ReqTRES", 10, _job_only(lambda line: sort_tres(requested(line)))),
     ("Priority", 10, _job_only(lambda line: str(line.priority))),
     ("Reason", 22, _job_only(lambda line: line.reason)),
     ("Reservation", 20, _job_only(lambda line: line.asked.get("reservation", ""))),
@@ -234,7 +238,7 @@ _TABLE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("ConsumedEnergy", 14, lambda _: "0"),
 )
 
-NOT_KNOWN = (
+UNSUPPORTED_COLUMNS = (
     "AssocID AveCPUFreq AveDiskRead AveDiskWrite AvePages BlockID ConsumedEnergyRaw Container DBIndex Extra FailedNode "
     "Flags MaxDiskRead MaxDiskReadNode MaxDiskReadTask MaxDiskWrite MaxDiskWriteNode MaxDiskWriteTask MaxPages "
     "MaxPagesNode MaxPagesTask MaxRSSNode MaxRSSTask MaxVMSizeNode MaxVMSizeTask McsLabel MinCPUNode MinCPUTask "
@@ -244,8 +248,8 @@ NOT_KNOWN = (
     "TRESUsageOutMin TRESUsageOutMinNode TRESUsageOutMinTask TRESUsageOutTot WCKeyID"
 )
 """Columns that nothing here has anything for."""
-COLUMNS = {plain(name): (Column(name, value), width) for name, width, value in _TABLE}
-COLUMNS |= {plain(name): (Column(name, lambda _: ""), 14) for name in NOT_KNOWN.split()}
+COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, value in _TABLE}
+COLUMNS |= {normalize_name(name): (Column(name, lambda _: ""), 14) for name in UNSUPPORTED_COLUMNS.split()}
 
 
 IN_UNITS = frozenset({"MaxRSS", "AveRSS", "MaxVMSize", "AveVMSize", "ReqMem", "ReqTRES", "AllocTRES"})
@@ -260,20 +264,20 @@ def in_unit(text: str, unit: str) -> str:
     return f"{int(count)}{unit}" if count == int(count) else f"{count:.2f}{unit}"
 
 
-def _in_unit_of(value: Callable[[Record], str], unit: str, record: Record) -> str:
+def _in_unit_of(value: Callable[[AccountingRecord], str], unit: str, record: AccountingRecord) -> str:
     text = value(record)
     if "=" not in text:
         return in_unit(text, unit)
     return re.sub(r"(?<=mem=)[\d.]+[KMGTP]", lambda match: in_unit(match[0], unit), text)
 
 
-def fields(text: str, unit: str = "") -> list[Field[Record]]:
+def fields(text: str, unit: str = "") -> list[Field[AccountingRecord]]:
     """Read `JobID%20,State,JobName%-30`; memory is written in `unit`. Raises OptionError."""
     named = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
     chosen = by_widths(",".join(named), COLUMNS)
     return [each._replace(column=_with_unit(each.column, unit)) for each in chosen] if unit else chosen
 
 
-def _with_unit(column: Column[Record], unit: str) -> Column[Record]:
+def _with_unit(column: Column[AccountingRecord], unit: str) -> Column[AccountingRecord]:
     value = partial(_in_unit_of, column.value, unit)
     return Column(column.header, value) if column.header in IN_UNITS else column

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from node.base.plain_text import printable
-from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.option_parser import OptionError, ParsedOptions
 
 Item = TypeVar("Item")
 
@@ -62,7 +62,7 @@ def _all(columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
     return [Field(columns[letter], suffix="" if letter == letters[-1] else "|") for letter in letters]
 
 
-def _tell_unknown(name: str) -> None:
+def _warn_unknown_column(name: str) -> None:
     """As there, a column that does not exist is told of and left out: formats outlive versions."""
     print(f"{os.path.basename(sys.argv[0])}: error: Invalid job format specification: {name}", file=sys.stderr)
 
@@ -77,7 +77,7 @@ def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Ite
     for match in _LETTER.finditer(text):
         column = columns.get(match[3])
         if column is None:
-            _tell_unknown(match[3])
+            _warn_unknown_column(match[3])
             column = Column("", lambda _: "")
         prefix = text[position : match.start()]
         fields.append(Field(column, min(int(match[2] or 0), WIDTH_MAX), bool(match[1]), prefix))
@@ -95,9 +95,9 @@ def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]
     for word in filter(None, (each.lstrip(" \t\n") for each in text.split(","))):
         name, colon, width = word.partition(":")  # what follows the width is kept: blanks, and control characters
         match = re.fullmatch(r"(\.?)(\d{0,5})(.*)", width)
-        column = columns.get(plain(name))
+        column = columns.get(normalize_name(name))
         if column is None or match is None:
-            _tell_unknown(name)
+            _warn_unknown_column(name)
             continue
         size = int(match[2] or 0) if colon else NAMED_WIDTH  # `JobID:|`: as wide as it comes
         fields.append(Field(column, min(size, WIDTH_MAX), bool(match[1]), suffix=match[3]))
@@ -106,7 +106,7 @@ def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]
     return fields
 
 
-def plain(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a column's name without what people write in different ways."""
     return name.strip().lower().replace("_", "").replace("-", "")
 
@@ -118,7 +118,7 @@ def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool)
         yield "".join(each.text(each.column.of(item)) for each in fields)
 
 
-def in_order(
+def sort_items(
     items: Iterable[Item], order: str, columns: Mapping[str, Column[Item]], keys: Mapping[str, Callable[[Item], Any]]
 ) -> list[Item]:
     """Sort as `-S P,-V,i` says, by letters; `keys`: of columns whose texts sort otherwise. Raises OptionError."""
@@ -127,11 +127,11 @@ def in_order(
         letter = word.lstrip("+-%.")[:1]
         if letter not in columns:
             raise OptionError(f"error: Invalid sort specification: {word}")
-        ordered.sort(key=keys.get(letter) or _as_read(columns[letter]), reverse=word.startswith("-"))
+        ordered.sort(key=keys.get(letter) or _natural_key(columns[letter]), reverse=word.startswith("-"))
     return ordered
 
 
-def _as_read(column: Column[Item]) -> Callable[[Item], Any]:
+def _natural_key(column: Column[Item]) -> Callable[[Item], Any]:
     """Numbers in texts count as numbers: n9 comes before n10."""
     return lambda item: [
         (not part.isdecimal(), int(part) if part.isdecimal() else 0, part)
@@ -148,8 +148,8 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
     fields = []
     for word in filter(None, (each.strip() for each in text.split(","))):
         name, _, size = word.partition("%")
-        known = next((each for each in columns if plain(name) and each.startswith(plain(name))), "")
-        column, width = columns.get(plain(name)) or columns.get(known) or (None, 0)
+        known = next((each for each in columns if normalize_name(name) and each.startswith(normalize_name(name))), "")
+        column, width = columns.get(normalize_name(name)) or columns.get(known) or (None, 0)
         if column is None or not re.fullmatch(r"-?\d{0,4}", size):
             raise OptionError(f'error: Invalid field requested: "{name}"')
         width = int(size) if size not in ("", "-") else width
@@ -157,7 +157,7 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
     return fields
 
 
-def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: Parsed) -> Iterator[str]:
+def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: ParsedOptions) -> Iterator[str]:
     """Yield the lines as `--noheader`, `--parsable`, `--parsable2` and `--delimiter` want them."""
     header = "noheader" not in parsed
     if "parsable" in parsed or "parsable2" in parsed:
@@ -170,9 +170,9 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
     if header:
         yield "".join(f"{each.text(each.column.header)} " for each in fields)
         yield "".join("-" * each.width + " " for each in fields)
-    yield from ("".join(f"{_cut(each, each.column.of(item))} " for each in fields) for item in items)
+    yield from ("".join(f"{_truncate(each, each.column.of(item))} " for each in fields) for item in items)
 
 
-def _cut(field: Field[Item], value: str) -> str:
+def _truncate(field: Field[Item], value: str) -> str:
     """What does not fit ends in a +, as there."""
     return field.text(f"{value[: field.width - 1]}+" if len(value) > field.width > 1 else value)

@@ -6,21 +6,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.base.notation.job_components import Component, write_components
+from node.base.notation.job_components import Component, format_components
 from node.slurm.sizes import sizes
 
 INHERITED = ("mem", "exclude")
 """What holds for the components that follow, too, as far as it is said of nodes."""
-OF_ALL = ("partition", "constraint", "nodelist", "exclude", "reservation", "account")
+MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account")
 
 
-def together(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, str]:
+def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, str]:
     """Return the fields of a submission, how many tasks there are in all, and what the job is to know; InvalidValue."""
     first = components[0]
     largest: dict[str, Any] = {}
-    told, inherited = [], {name: first[name] for name in INHERITED if name in first}
+    layouts, inherited = [], {name: first[name] for name in INHERITED if name in first}
     for options in components:
-        for name in OF_ALL:
+        for name in MUST_MATCH:
             if options.get(name, first.get(name)) != first.get(name):
                 expected = (
                     f"All components must use the same value ({first.get(name, 'none')}), because a job has only one "
@@ -29,10 +29,10 @@ def together(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], i
                 raise InvalidValue(name, options[name], expected)
         size, tasks = sizes({**inherited, **options})
         nodes = (size["gang"] or {"nodes": 1})["nodes"]
-        told.append(Component(nodes, tasks, max(1, size["cpu_milli"] // 1000 * nodes // tasks)))
+        layouts.append(Component(nodes, tasks, max(1, size["cpu_milli"] // 1000 * nodes // tasks)))
         largest = _larger(largest, size) if largest else size
-    largest["gang"] = {"nodes": sum(each.nodes for each in told)}
-    return largest, sum(each.tasks for each in told), write_components(told)
+    largest["gang"] = {"nodes": sum(each.nodes for each in layouts)}
+    return largest, sum(each.tasks for each in layouts), format_components(layouts)
 
 
 def _larger(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:

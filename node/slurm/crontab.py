@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.sbatch_options import SBATCH
 
 DIRECTIVE = "#SCRON"
@@ -20,13 +20,13 @@ _VARIABLE = re.compile(r"\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
 _ENTRY = re.compile(r"\s*(@\S+|\S+(?:\s+\S+){4})\s+(\S.*)")
 
 
-class Entry(NamedTuple):
+class CrontabEntry(NamedTuple):
     """One job: `line` is where it stands, `source` all lines since the entry before."""
 
     line: int
     every: str
     command: str
-    options: Parsed
+    options: ParsedOptions
     source: str
     variables: Mapping[str, str]
     """The variables that are set above the entry."""
@@ -44,10 +44,10 @@ class Entry(NamedTuple):
         return "\n".join((*lines, ""))
 
 
-def entries(text: str) -> Iterator[Entry]:
+def entries(text: str) -> Iterator[CrontabEntry]:
     """Yield the entries of a crontab; the last one has what follows it, too. Raises OptionError."""
     variables: dict[str, str] = {}
-    words, options, source = list[str](), Parsed(), ""
+    words, options, source = list[str](), ParsedOptions(), ""
     lines = text.splitlines(keepends=True)
     last = max((number for number, line in enumerate(lines, 1) if _is_entry(line)), default=0)
     for number, line in enumerate(lines, 1):
@@ -59,9 +59,9 @@ def entries(text: str) -> Iterator[Entry]:
             elif (variable := _VARIABLE.fullmatch(line.rstrip())) is not None:
                 variables[variable[1]] = _unquoted(variable[2])
             elif _is_entry(line):
-                every, command = _parted(line, variables)
-                yield Entry(number, every, command, options, source, dict(variables))
-                words, options, source = [], Parsed(), ""
+                every, command = _split_entry(line, variables)
+                yield CrontabEntry(number, every, command, options, source, dict(variables))
+                words, options, source = [], ParsedOptions(), ""
         except (OptionError, ValueError) as error:
             raise OptionError(f"line {number}: {error}: {line.strip()!r}") from None
 
@@ -89,14 +89,14 @@ def _is_entry(line: str) -> bool:
     return bool(line.strip()) and not line.lstrip().startswith("#") and _VARIABLE.fullmatch(line.rstrip()) is None
 
 
-def _options(words: list[str]) -> Parsed:
+def _options(words: list[str]) -> ParsedOptions:
     options = SBATCH.parse(words, anywhere=True)
     if options.words:
         raise OptionError(f"not an option: {options.words[0]}")
     return options
 
 
-def _parted(line: str, variables: dict[str, str]) -> tuple[str, str]:
+def _split_entry(line: str, variables: dict[str, str]) -> tuple[str, str]:
     """Return when a job runs, and its command with the crontab's own variables filled in."""
     entry = _ENTRY.fullmatch(line.rstrip())
     if entry is None:

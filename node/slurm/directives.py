@@ -5,9 +5,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.sbatch_options import SBATCH
-from scheduler.text_encoding import SAMPLE_BYTES, encoding_of, legacy_word
+from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding, undecodable_word
 
 SCRIPT_BYTES_MAX = 4 << 20
 DIRECTIVE = "#SBATCH"
@@ -15,7 +15,7 @@ NEXT_COMPONENT = (["hetjob"], ["packjob"])
 """What stands between the components of a heterogeneous job."""
 
 
-def script_components(script: str) -> list[Parsed]:
+def script_components(script: str) -> list[ParsedOptions]:
     """Return the options that a script's `#SBATCH` lines set, for each component of its job. Raises OptionError."""
     components: list[list[str]] = [[]]
     for words in _directives(script):
@@ -50,9 +50,9 @@ def _comments(script: str) -> Iterator[tuple[int, str]]:
         yield number, line.rstrip("\r")
 
 
-def is_script(begins: bytes) -> bool:
+def is_script(head: bytes) -> bool:
     """Whether a file that begins so is meant to be one, though an editor may have saved it as no kernel runs it."""
-    return begins.decode(encoding_of(begins), "replace").startswith("#!")
+    return head.decode(detect_encoding(head), "replace").startswith("#!")
 
 
 def check_script(content: bytes) -> str:
@@ -61,7 +61,7 @@ def check_script(content: bytes) -> str:
         raise OptionError(f"Batch script is larger than {SCRIPT_BYTES_MAX >> 20} MiB")
     if not content.strip():
         raise OptionError(f"Batch script {'contains only whitespace' if content else 'is empty'}!")
-    if (encoding := encoding_of(content[:SAMPLE_BYTES])) != "utf-8":
+    if (encoding := detect_encoding(content[:SAMPLE_BYTES])) != "utf-8":
         fault = "begins with a byte order mark" if encoding == "utf-8-sig" else f"is encoded in {encoding[:6].upper()}"
         raise OptionError(
             f"Batch script {fault}, so the kernel cannot read its #! line. Save it as UTF-8 without a byte order mark."
@@ -83,5 +83,5 @@ def check_script(content: bytes) -> str:
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise OptionError(
-            f"Batch script, line {line}: {legacy_word(error)} is not valid UTF-8. Save the script as UTF-8."
+            f"Batch script, line {line}: {undecodable_word(error)} is not valid UTF-8. Save the script as UTF-8."
         ) from None

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from node.slurm.job_columns import allocated, file_name
-from node.slurm.jobs import Line
+from node.slurm.jobs import JobRow
 
 VERSION = {"data_parser": "v0.0.40"}
 
 
-def jobs_document(shown: Sequence[Line], warning: str = "") -> str:
+def jobs_document(shown: Sequence[JobRow], warning: str = "") -> str:
     """Return the lines as `{"jobs": [...], "meta": ..., "errors": [], "warnings": []}`."""
     return document(warning, jobs=[job_document(line) for line in shown])
 
@@ -21,8 +21,8 @@ def document(warning: str = "", /, **lists: object) -> str:
     """Return an answer with what stands beside every one."""
     warnings = [{"description": warning, "source": "fofoca"}] if warning else []
     plugin = {"type": "openapi/slurmctld", "name": "Slurm OpenAPI slurmctld", **VERSION}
-    beside = {"meta": {"plugin": plugin, "slurm": {"release": "23.11.4"}}, "errors": [], "warnings": warnings}
-    return json.dumps({**lists, **beside}, indent=2)
+    envelope = {"meta": {"plugin": plugin, "slurm": {"release": "23.11.4"}}, "errors": [], "warnings": warnings}
+    return json.dumps({**lists, **envelope}, indent=2)
 
 
 def number(value: float | None) -> dict[str, Any]:
@@ -30,11 +30,11 @@ def number(value: float | None) -> dict[str, Any]:
     return {"set": value is not None, "infinite": False, "number": int(value or 0)}
 
 
-def job_document(line: Line) -> dict[str, Any]:
+def job_document(line: JobRow) -> dict[str, Any]:
     """Return one line; the names are those of squeue and sacct both."""
-    job, asked = line.job, line.asked
-    limit_s = asked.get("time_limit_s")
-    in_array = bool(asked.get("array"))
+    job, spec = line.job, line.asked
+    limit_s = spec.get("time_limit_s")
+    in_array = bool(spec.get("array"))
     return {
         "job_id": line.number,
         "array_job_id": number(job["id"] if in_array else 0),
@@ -44,9 +44,9 @@ def job_document(line: Line) -> dict[str, Any]:
         "name": line.name,
         "user_name": job["owner"],
         "user": job["owner"],
-        "user_id": asked.get("uid") or 0,
-        "group_id": asked.get("gid") or 0,
-        "account": asked.get("account", ""),
+        "user_id": spec.get("uid") or 0,
+        "group_id": spec.get("gid") or 0,
+        "account": spec.get("account", ""),
         "partition": line.partition,
         "job_state": [line.state],
         "state": {"current": [line.state], "reason": line.reason},
@@ -72,21 +72,21 @@ def job_document(line: Line) -> dict[str, Any]:
         "memory_per_node": number(line.memory_bytes >> 20),
         "tres_alloc_str": allocated(line) if line.nodes else "",
         "tres_req_str": allocated(line),
-        "priority": number(asked.get("priority", 0)),
+        "priority": number(spec.get("priority", 0)),
         "restart_cnt": max(0, line.attempt - 1),
-        "current_working_directory": asked.get("directory", ""),
-        "working_directory": asked.get("directory", ""),
-        "command": " ".join(asked.get("command", ())),
+        "current_working_directory": spec.get("directory", ""),
+        "working_directory": spec.get("directory", ""),
+        "command": " ".join(spec.get("command", ())),
         "standard_output": file_name(line, "stdout"),
         "standard_error": file_name(line, "stderr"),
-        "dependency": ",".join(asked.get("after", ())),
+        "dependency": ",".join(spec.get("after", ())),
         "features": line.features,
         "cluster": "fofoca",
         "qos": "normal",
     }
 
 
-def _exit_code(line: Line) -> dict[str, Any]:
+def _exit_code(line: JobRow) -> dict[str, Any]:
     signal = line.result.get("signal") or 0
     status = (
         "SUCCESS" if line.state == "COMPLETED" else "SIGNALED" if signal else "ERROR" if line.end_unix_s else "PENDING"

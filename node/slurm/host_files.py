@@ -9,10 +9,10 @@ from node.base.errors import InvalidValue
 from scheduler.text_encoding import BadText, decode_text
 
 BYTES_MAX = 1 << 20
-NOT_NAMES = re.compile(r"#.*")
+COMMENT = re.compile(r"#.*")
 
 
-def with_hosts_of_files(options: Mapping[str, str]) -> dict[str, str]:
+def expand_host_files(options: Mapping[str, str]) -> dict[str, str]:
     """Return options with the names in the files' place; InvalidValue for a file that can't be read, or has none."""
     replaced = dict(options)
     if "nodefile" in replaced:
@@ -28,9 +28,9 @@ def _read(field: str, path: str) -> str:
         with open(path, "rb") as file:
             text = decode_text(file.read(BYTES_MAX))
     except (OSError, BadText) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        raise InvalidValue(field, path, f"Cannot read the host file: {why}.") from None
-    names = ",".join(NOT_NAMES.sub("", text).replace(",", " ").split())
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise InvalidValue(field, path, f"Cannot read the host file: {reason}.") from None
+    names = ",".join(COMMENT.sub("", text).replace(",", " ").split())
     if not names:
         raise InvalidValue(field, path, "The file contains no host names.")
     return names

@@ -11,7 +11,7 @@ from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_parser import OptionError
 from node.slurm.sizes import LIMIT_BYTES_MIN
-from node.slurm.submission_messages import NEVER_MET, SENTENCES
+from node.slurm.submission_messages import MESSAGES_BY_FIELD, NEVER_MET
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
@@ -21,19 +21,19 @@ FIELDS = (
 NOT_SUPPORTED = "Requested operation not supported on this system"
 DENIED = "Access/permission denied"
 BAD_NODE_COUNT = "Node count specification invalid"
-_SENTENCES = SENTENCES | {"queueing.after": "Circular job dependency", "gang.nodes": BAD_NODE_COUNT}
+_MESSAGES = MESSAGES_BY_FIELD | {"queueing.after": "Circular job dependency", "gang.nodes": BAD_NODE_COUNT}
 
 
 def change_body(
-    fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int, start_unix_s: float = 0.0
+    fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int, start_unix_s: float = 0.0
 ) -> dict[str, Any]:
     """Return the body; `asked`: what the job has now, `nodes_max`: the cluster's. Raises InvalidValue, OptionError."""
-    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, asked, nodes_max)}
+    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max)}
     for name, value in fields.items():
         match name:
             case "TimeLimit" | "EndTime":
                 ends = name == "EndTime"
-                body["time_limit_s"] = _until_s(value, start_unix_s) if ends else _time_limit_s(value, asked)
+                body["time_limit_s"] = _until_s(value, start_unix_s) if ends else _time_limit_s(value, spec)
             case "Priority":
                 body["priority"] = _number(name, value, signed=True)
             case "Nice":
@@ -41,7 +41,7 @@ def change_body(
             case "ArrayTaskThrottle":
                 body["at_once"] = _number(name, value)
             case "StartTime":
-                body["queueing"]["begin_unix_s"] = _moment(name, value)
+                body["queueing"]["begin_unix_s"] = _parse_timestamp(name, value)
             case "Partition":  # of several the first counts, as when a job is submitted
                 first = value.partition(",")[0]
                 body["queueing"]["partition"] = "" if first == DEFAULT_PARTITION else first
@@ -56,10 +56,10 @@ def change_body(
     return {name: value for name, value in body.items() if value != {}}
 
 
-def _sizes(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) -> dict[str, Any]:
+def _sizes(fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int) -> dict[str, Any]:
     """Slurm counts the cores of all nodes; here amounts are those of one."""
     body: dict[str, Any] = {}
-    nodes, cores = asked.get("nodes") or 1, max(1, asked.get("cpu_milli", 0) // 1000)
+    nodes, cores = spec.get("nodes") or 1, max(1, spec.get("cpu_milli", 0) // 1000)
     if "NumNodes" in fields:
         nodes = _number("NumNodes", fields["NumNodes"].partition("-")[0])
         if nodes > nodes_max:
@@ -78,13 +78,13 @@ def _sizes(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) 
 def _until_s(end: str, start_unix_s: float) -> int:
     if not start_unix_s:
         raise InvalidValue("EndTime", end, "EndTime applies only to running jobs. Set TimeLimit instead.")
-    return round(_moment("EndTime", end) - start_unix_s)
+    return round(_parse_timestamp("EndTime", end) - start_unix_s)
 
 
-def _moment(name: str, value: str) -> float:
-    from node.base.notation.timestamps import read_moment
+def _parse_timestamp(name: str, value: str) -> float:
+    from node.base.notation.timestamps import parse_timestamp
 
-    return read_moment(value, name, time.time())
+    return parse_timestamp(value, name, time.time())
 
 
 def _number(name: str, value: str, *, signed: bool = False) -> int:
@@ -93,26 +93,26 @@ def _number(name: str, value: str, *, signed: bool = False) -> int:
     return int(value)
 
 
-def _time_limit_s(value: str, asked: Mapping[str, Any]) -> float | None:
+def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
     """With a sign it is so much more, or less."""
     if not value.startswith(("+", "-")):
         return parse_time(value)
-    limit_s: float | None = asked.get("time_limit_s")
+    limit_s: float | None = spec.get("time_limit_s")
     if limit_s is None:
         raise OptionError("error: The job has no time limit to adjust. Specify a limit without + or -.")
     return limit_s + (parse_time(value[1:]) or 0.0) * (-1 if value[0] == "-" else 1)
 
 
-def refusal(problem: ApiProblem, state: str) -> str:
+def rejection_message(problem: ApiProblem, state: str) -> str:
     """Return Slurm's sentence for a change that was refused; `state`: the job's."""
     if problem.status == 403:
         return DENIED
     if state not in ("pending", "running"):
         return "Job has already finished"
-    usual = "Job is no longer pending execution" if state == "running" else NOT_SUPPORTED
-    return _SENTENCES.get(str(problem.document.get("field")), usual)
+    fallback = "Job is no longer pending execution" if state == "running" else NOT_SUPPORTED
+    return _MESSAGES.get(str(problem.document.get("field")), fallback)
 
 
-def not_understood(error: InvalidValue) -> str:
+def invalid_value_message(error: InvalidValue) -> str:
     """Return Slurm's sentence for a value that means nothing."""
     return {"dependency": NEVER_MET, "NumNodes": BAD_NODE_COUNT}.get(error.field, "Invalid argument")

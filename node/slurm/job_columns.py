@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from node.slurm.columns import Column, plain
-from node.slurm.jobs import COMPACT, Line
+from node.slurm.columns import Column, normalize_name
+from node.slurm.jobs import COMPACT, JobRow
 from node.slurm.syntax import format_extras, format_time
 
 NO_TIME = "N/A"
@@ -26,7 +26,7 @@ def _relative(unix_s: float) -> str:
     return "%-d %b %Y" if abs(days) > 365 else "%-d %b %H:%M"
 
 
-def moment(unix_s: float, missing: str = NO_TIME) -> str:
+def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
     """Write a moment in the local time zone, as `SLURM_TIME_FORMAT` wants it."""
     form = os.environ.get("SLURM_TIME_FORMAT", ISO)
     if form == "relative" and unix_s:
@@ -52,45 +52,45 @@ def memory(size: int) -> str:
     return f"{size >> 20}M"
 
 
-def expected_end(line: Line) -> float:
+def expected_end(line: JobRow) -> float:
     """When a job ended, or has to end."""
     limit_s, start_unix_s = line.asked.get("time_limit_s"), line.shown_start_unix_s
     return line.end_unix_s or (start_unix_s + limit_s if start_unix_s and limit_s else 0.0)
 
 
-def file_name(line: Line, field: str) -> str:
+def file_name(line: JobRow, field: str) -> str:
     """Return the file that a script reads or writes, as far as it is known without its node."""
-    from scheduler.model.spec.script import file_name as named  # most tables have no such column
+    from scheduler.model.spec.script import expand_file_pattern as named  # most tables have no such column
 
-    asked, index = line.asked, "" if line.index is None else str(line.index)
-    usual = "" if field == "stdin" else "slurm-%A_%a.out" if asked.get("array") else "slurm-%j.out"
-    pattern = asked.get(field) or (asked.get("stdout") if field == "stderr" else "") or usual
-    if not pattern or not asked.get("directory"):
+    spec, index = line.asked, "" if line.index is None else str(line.index)
+    default_pattern = "" if field == "stdin" else "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
+    pattern = spec.get(field) or (spec.get("stdout") if field == "stderr" else "") or default_pattern
+    if not pattern or not spec.get("directory"):
         return "/dev/null"
     name = line.job["name"] if "/" in line.name else line.name
     values = {"A": str(line.job["id"]), "j": str(line.number), "J": str(line.number), "u": line.job["owner"], "x": name}
     path = named(pattern, values | {"s": "batch", "t": "0", "n": "0"} | ({"a": index} if index else {}))
-    return path if path.startswith("/") else f"{asked['directory']}/{path}"
+    return path if path.startswith("/") else f"{spec['directory']}/{path}"
 
 
-def _index(line: Line) -> str:
+def _index(line: JobRow) -> str:
     return line.waiting or ("N/A" if line.index is None else str(line.index))
 
 
-def _time_left(line: Line) -> str:
+def _time_left(line: JobRow) -> str:
     limit_s = line.asked.get("time_limit_s")
     if limit_s is None:
         return "UNLIMITED"
     return format_time(max(0.0, limit_s - line.run_s()))
 
 
-def _place(line: Line) -> str:
+def _nodes_or_reason(line: JobRow) -> str:
     """Where it runs, else why it does not."""
-    ended_badly = line.state in ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
-    return f"({line.reason})" if line.state == "PENDING" or ended_badly else line.node_list
+    has_failed = line.state in ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
+    return f"({line.reason})" if line.state == "PENDING" or has_failed else line.node_list
 
 
-def dependencies(line: Line) -> str:
+def dependencies(line: JobRow) -> str:
     """What it waits for, and whether that can still be; of several it is not known which one can't."""
     after = line.asked.get("after", ())
     state = "failed" if line.reason == "DependencyNeverSatisfied" and len(after) == 1 else "unfulfilled"
@@ -98,51 +98,55 @@ def dependencies(line: Line) -> str:
     return ",".join(f"{each}({state})" for each in in_minutes) or "(null)"
 
 
-def _extra(line: Line) -> str:
+def _extra(line: JobRow) -> str:
     return ",".join(f"gres/{each}" for each in format_extras(line.asked.get("extra", {}))) or NO_TIME
 
 
-def command(line: Line) -> str:
+def command(line: JobRow) -> str:
     """The script's file, or a command; a script that came without a file has none."""
     words = " ".join(line.asked.get("command", ()))
     return line.asked.get("file") or (words if words != line.job["name"] else "") or "(null)"
 
 
-def _end(line: Line) -> str:
-    return "NONE" if not line.end_unix_s and line.asked.get("time_limit_s") is None else moment(expected_end(line))
+def _end(line: JobRow) -> str:
+    return (
+        "NONE"
+        if not line.end_unix_s and line.asked.get("time_limit_s") is None
+        else format_timestamp(expected_end(line))
+    )
 
 
-def _min_memory(line: Line) -> str:
+def _min_memory(line: JobRow) -> str:
     """0 is all that a node has."""
     return "0" if line.asked.get("whole_node") in ("memory", "all") else memory(line.asked.get("memory_bytes", 0))
 
 
-def _shared(line: Line) -> str:
-    return "NO" if line.has_node_alone else "OK"
+def _shared(line: JobRow) -> str:
+    return "NO" if line.is_exclusive else "OK"
 
 
-def allocated(line: Line) -> str:
+def allocated(line: JobRow) -> str:
     """What it has in all, as Slurm's "trackable resources"."""
     return _tres(line, line.cpus, line.memory_bytes)
 
 
-def requested(line: Line) -> str:
+def requested(line: JobRow) -> str:
     """What it asked for: all of a node's memory is as much as its node has."""
-    return _tres(line, line.cpus_asked, line.memory_bytes * line.cpus_asked // line.cpus)
+    return _tres(line, line.requested_cpus, line.memory_bytes * line.requested_cpus // line.cpus)
 
 
-def _tres(line: Line, cpus: int, memory_bytes: int) -> str:
+def _tres(line: JobRow, cpus: int, memory_bytes: int) -> str:
     total = f"cpu={cpus},mem={memory(memory_bytes * line.node_count)},node={line.node_count}"
     extra = "".join(f",gres/{each}" for each in format_extras(line.asked.get("extra", {}), "="))
     return f"{total},billing={cpus}{extra}"
 
 
-def by_name(tres: str) -> str:
+def sort_tres(tres: str) -> str:
     """Return "trackable resources" in the order in which records have them."""
     return ",".join(sorted(tres.split(",")))
 
 
-Value = Callable[[Line], str]
+Value = Callable[[JobRow], str]
 
 _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     # letter, names, header, value
@@ -150,7 +154,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("A", "jobid", "JOBID", lambda line: str(line.number)),
     ("B", "batchhost", "EXEC_HOST", lambda line: line.nodes[0] if line.nodes else "n/a"),
     ("b", "trespernode gres", "TRES_PER_NODE", _extra),
-    ("c", "mincpus", "MIN_CPUS", lambda line: str(max(1, line.cpus_asked // line.tasks))),
+    ("c", "mincpus", "MIN_CPUS", lambda line: str(max(1, line.requested_cpus // line.tasks))),
     ("C", "numcpus", "CPUS", lambda line: str(line.cpus)),
     ("d", "mintmpdisk", "MIN_TMP_DISK", lambda _: "0"),
     ("D", "numnodes", "NODES", lambda line: str(line.node_count)),
@@ -173,7 +177,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("L", "timeleft", "TIME_LEFT", _time_left),
     ("m", "minmemory", "MIN_MEMORY", _min_memory),
     ("M", "timeused", "TIME", lambda line: format_time(line.run_s())),
-    ("n", "reqnodes", "REQ_NODES", lambda line: line.nodes_asked()),
+    ("n", "reqnodes", "REQ_NODES", lambda line: line.requested_nodes()),
     ("N", "nodelist nodes", "NODELIST", lambda line: line.node_list),
     ("o", "command", "COMMAND", command),
     ("O", "contiguous", "CONTIGUOUS", lambda _: "0"),
@@ -182,18 +186,18 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("q", "qos", "QOS", lambda _: "normal"),
     ("Q", "prioritylong", "PRIORITY", lambda line: str(line.priority)),
     ("r", "reason", "REASON", lambda line: line.reason),
-    ("R", "reasonlist", "NODELIST(REASON)", _place),
-    ("S", "starttime", "START_TIME", lambda line: moment(line.shown_start_unix_s)),
+    ("R", "reasonlist", "NODELIST(REASON)", _nodes_or_reason),
+    ("S", "starttime", "START_TIME", lambda line: format_timestamp(line.shown_start_unix_s)),
     ("t", "statecompact", "ST", lambda line: COMPACT[line.state]),
     ("T", "state", "STATE", lambda line: line.state),
     ("u", "username", "USER", lambda line: line.job["owner"]),
     ("U", "userid", "UID", lambda line: str(line.asked.get("uid", ""))),
     ("v", "reservation", "RESERVATION", lambda line: line.asked.get("reservation") or "(null)"),
-    ("V", "submittime", "SUBMIT_TIME", lambda line: moment(line.job["submitted_unix_s"])),
+    ("V", "submittime", "SUBMIT_TIME", lambda line: format_timestamp(line.job["submitted_unix_s"])),
     ("w", "wckey", "WCKEY", lambda _: "(null)"),
     ("W", "licenses", "LICENSES",
      lambda line: ",".join(f"{name}:{n}" for name, n in line.asked.get("licences", {}).items()) or "(null)"),
-    ("x", "excnodes", "EXC_NODES", lambda line: line.nodes_asked(excluded=True)),
+    ("x", "excnodes", "EXC_NODES", lambda line: line.requested_nodes(excluded=True)),
     ("X", "corespec", "CORE_SPEC", lambda _: "N/A"),
     ("y", "nice", "NICE", lambda line: str(line.nice)),
     ("Y", "schednodes", "SCHEDNODES", lambda _: "(null)"),
@@ -208,7 +212,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "stdin", "STDIN", lambda line: file_name(line, "stdin")),
     ("", "tresalloc", "TRES_ALLOC", allocated),
     ("", "cluster", "CLUSTER", lambda _: "fofoca"),
-    ("", "eligibletime", "ELIGIBLE_TIME", lambda line: moment(line.job["submitted_unix_s"])),
+    ("", "eligibletime", "ELIGIBLE_TIME", lambda line: format_timestamp(line.job["submitted_unix_s"])),
     ("", "batchflag", "BATCH_FLAG", lambda line: str(int(bool(line.asked.get("directory"))))),
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
     ("", "maxnodes", "MAX_NODES", lambda line: str(line.node_count)),
@@ -221,7 +225,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 )  # fmt: skip
 
 BY_LETTER = {letter: Column(header, value, letter in "lLM") for letter, _, header, value in _TABLE if letter}
-SORT_KEYS: dict[str, Callable[[Line], Any]] = {
+SORT_KEYS: dict[str, Callable[[JobRow], Any]] = {
     "i": lambda line: (line.job["id"], line.index or 0),
     "l": lambda line: line.asked.get("time_limit_s") or float("inf"),
     "L": lambda line: (line.asked.get("time_limit_s") or float("inf")) - line.run_s(),
@@ -233,7 +237,7 @@ SORT_KEYS: dict[str, Callable[[Line], Any]] = {
 }
 SORT_KEYS["T"] = SORT_KEYS["t"]
 """What `squeue -S` compares where it is not the text."""
-NOT_KNOWN = (
+UNSUPPORTED_COLUMNS = (
     "accruetime admin_comment allocnodes allocsid associd boardspernode burstbuffer burstbufferstate "
     "clusterfeature container containerid cpufreq cpus-per-tres deadline hetjobid hetjobidset "
     "hetjoboffset lastschedeval mem-per-tres ntpercore "
@@ -242,5 +246,7 @@ NOT_KNOWN = (
     "tres-per-job tres-per-socket tres-per-step tres-per-task "
 )
 """Columns by name that nothing here has anything for."""
-BY_NAME: dict[str, Column[Line]] = {plain(name): Column(name.upper(), lambda _: NO_TIME) for name in NOT_KNOWN.split()}
-BY_NAME |= {plain(name): Column(header, value) for _, names, header, value in _TABLE for name in names.split()}
+BY_NAME: dict[str, Column[JobRow]] = {
+    normalize_name(name): Column(name.upper(), lambda _: NO_TIME) for name in UNSUPPORTED_COLUMNS.split()
+}
+BY_NAME |= {normalize_name(name): Column(header, value) for _, names, header, value in _TABLE for name in names.split()}

@@ -20,7 +20,7 @@ _REMAINDER = re.compile(rf"{_ID}(?::-\w*)?[\"}} ]*% *([1-9]\d{{0,8}})\b")
 _DIGITS = re.compile(rf"{_ID}(?:[\"}} ]*\| *tail -c ?|: +-|:\(-)([1-9])\b")
 
 
-def port_doubt(script: str) -> str:
+def port_warning(script: str) -> str:
     """Return what to tell of the first such line; "" where there is none."""
     for number, divisor in _divisors(script):
         ports = divisor // math.gcd(divisor, SHORT_NUMBER_MAX + 1)

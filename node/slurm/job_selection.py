@@ -6,14 +6,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from node.base.notation.host_lists import expand_hosts
-from node.slurm.jobs import QOS, Line
-from node.slurm.option_parser import Parsed
-from scheduler.model.ranges import Ranges, common
+from node.slurm.jobs import QOS, JobRow
+from node.slurm.option_parser import ParsedOptions
+from scheduler.model.ranges import Ranges, intersect_ranges
 
-Named = tuple[int, Ranges]
+JobSelector = tuple[int, Ranges]
 """A job, and those of its elements that are meant, () for all."""
 
-FILTERS: Mapping[str, Callable[[Line, Collection[str]], bool]] = {
+FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
     "name jobname": lambda line, names: line.name in names,
     "partition": lambda line, names: line.partition in names,
@@ -27,32 +27,38 @@ FILTERS: Mapping[str, Callable[[Line, Collection[str]], bool]] = {
 """By the names of their options."""
 
 
-def filters(parsed: Parsed, *, empty_counts: bool = False) -> dict[str, list[str]]:
+def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, list[str]]:
     """Return the filters that were given, each with its words.
 
     One without a word chooses all jobs, as there; if it counts, it chooses none: an empty variable in a script must not
     end them all.
     """
     given = {names: [name for name in names.split() if name in parsed] for names in FILTERS}
-    words = {names: [word for name in own for word in parsed.each(name)] for names, own in given.items() if own}
+    words = {
+        names: [word for name in option_names for word in parsed.each(name)]
+        for names, option_names in given.items()
+        if option_names
+    }
     return {names: each for names, each in words.items() if each or empty_counts}
 
 
-def is_kept(line: Line, wanted: Mapping[str, Collection[str]], named: Sequence[Named]) -> bool:
+def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Sequence[JobSelector]) -> bool:
     """Whether all filters keep a line, and it is of what was named, if anything was."""
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
-        not named or any(is_meant(line, *each) for each in named)
+        not named or any(matches_selector(line, *each) for each in named)
     )
 
 
-def is_meant(line: Line, job: int, elements: Ranges) -> bool:
+def matches_selector(line: JobRow, job: int, elements: Ranges) -> bool:
     """Whether a line tells of a job, or of one of these elements."""
-    return line.job["id"] == job and (not elements or bool(common(line.elements, elements)))
+    return line.job["id"] == job and (not elements or bool(intersect_ranges(line.elements, elements)))
 
 
-def by_jobs(jobs: Iterable[Mapping[str, Any]], named: Sequence[Named]) -> list[Named]:
+def resolve_element_ids(jobs: Iterable[Mapping[str, Any]], named: Sequence[JobSelector]) -> list[JobSelector]:
     """Return what was named, where an id is an element's own as that element of its job."""
-    left = {job for job, _ in named} - {job["id"] for job in jobs}
-    listed = ((job["id"], task) for job in jobs for task in job["listed"]) if left else ()
-    elements = {task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in left}
+    unresolved = {job for job, _ in named} - {job["id"] for job in jobs}
+    listed = ((job["id"], task) for job in jobs for task in job["listed"]) if unresolved else ()
+    elements = {
+        task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in unresolved
+    }
     return [elements.get(job, (job, ranges)) for job, ranges in named]

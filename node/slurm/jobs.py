@@ -39,7 +39,7 @@ _REASONS = {
     "reservation": "Reservation", "limit": "AssocGrpLimit", "priority": "Priority", "resources": "Resources",
     "throttle": "JobArrayTaskLimit", "pause": "BeginTime", "turn": "Resources",
 }  # fmt: skip
-_ENDS = {
+_FAILURE_REASONS = {
     "FAILED": "NonZeroExitCode", "TIMEOUT": "TimeLimit", "NODE_FAIL": "NodeDown", "OUT_OF_MEMORY": "OutOfMemory",
 }  # fmt: skip
 
@@ -52,7 +52,7 @@ _BY_NAME = ("node=", "node in (", "node!=", "node not in (")
 """How constraints begin that name nodes."""
 
 
-class Line:
+class JobRow:
     """One line: what `job` says, of the task `index` or of all that were never tried (`waiting`, such as `3-9%2`)."""
 
     def __init__(
@@ -77,8 +77,8 @@ class Line:
         self.attempt, self.held, self.element_id = attempt, held, element_id
         self.task: Mapping[str, Any] = task or {}
 
-    def but(self, **changed: Any) -> Line:
-        return Line(**{**vars(self), **changed})
+    def replace(self, **changed: Any) -> JobRow:
+        return JobRow(**{**vars(self), **changed})
 
     @property
     def id(self) -> str:
@@ -103,8 +103,8 @@ class Line:
     @property
     def asked(self) -> Mapping[str, Any]:
         """What the job was submitted with, or was given since."""
-        asked: Mapping[str, Any] = self.job["asked"]
-        return {**asked, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else asked
+        spec: Mapping[str, Any] = self.job["asked"]
+        return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 
     @property
     def name(self) -> str:
@@ -121,7 +121,7 @@ class Line:
         return len(self.nodes) or self.asked.get("nodes") or 1
 
     @property
-    def cpus_asked(self) -> int:
+    def requested_cpus(self) -> int:
         """The cores that it asked for on all its nodes; a part of one counts as one."""
         per_node = self.asked.get("tasks_per_node") or 1
         cores: int = max(1, -(-self.asked.get("cpu_milli", 0) // 1000)) * per_node * self.node_count
@@ -130,9 +130,9 @@ class Line:
     @property
     def cpus(self) -> int:
         """Its cores on all its nodes: all that they have where it has them for itself."""
-        if self.has_node_alone and (sizes := self._sizes()):
+        if self.is_exclusive and (sizes := self._sizes()):
             return sum(cores for cores, _ in sizes)
-        return self.cpus_asked
+        return self.requested_cpus
 
     @property
     def nice(self) -> int:
@@ -145,14 +145,14 @@ class Line:
         return 0 if self.reason.startswith("JobHeld") else max(1, int(self.asked.get("priority", 0)))
 
     @property
-    def has_node_alone(self) -> bool:
+    def is_exclusive(self) -> bool:
         """Whether it asked for whole nodes, and not for all of their memory alone."""
         return self.asked.get("whole_node", "") not in ("", "memory")
 
     def _sizes(self) -> list[tuple[int, int]]:
         """The cores and the memory of its nodes, as far as they are told."""
-        told: Mapping[str, tuple[int, int]] = self.job.get("node_sizes", {})
-        return [told[node] for node in self.nodes if node in told]
+        node_sizes: Mapping[str, tuple[int, int]] = self.job.get("node_sizes", {})
+        return [node_sizes[node] for node in self.nodes if node in node_sizes]
 
     @property
     def tasks(self) -> int:
@@ -162,11 +162,11 @@ class Line:
     @property
     def memory_bytes(self) -> int:
         """Its memory on each node."""
-        asked_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
+        requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
         whole, sizes = self.asked.get("whole_node", ""), self._sizes()
         if whole in ("memory", "all") and sizes:
             return min(size for _, size in sizes)
-        return asked_bytes * self.cpus // self.cpus_asked if whole == "cores" else asked_bytes
+        return requested_bytes * self.cpus // self.requested_cpus if whole == "cores" else requested_bytes
 
     @property
     def reason(self) -> str:
@@ -174,15 +174,15 @@ class Line:
         if self.state == "FAILED" and self.result.get("signal") and not self.crash:
             return "JobLaunchFailure"
         if self.state != "PENDING":
-            return _ENDS.get(self.state, "None")
-        kind, why = self.job.get("waits_for", ""), self.job.get("why", "")
+            return _FAILURE_REASONS.get(self.state, "None")
+        kind, detail = self.job.get("waits_for", ""), self.job.get("why", "")
         if self.held:
             return _REASONS["hold"]
-        if kind == "hold" and "operator" in why:
+        if kind == "hold" and "operator" in detail:
             return "JobHeldAdmin"
-        if kind == "dependency" and "never" in why:
+        if kind == "dependency" and "never" in detail:
             return "DependencyNeverSatisfied"
-        if kind == "limit" and why.startswith("licence"):
+        if kind == "limit" and detail.startswith("licence"):
             return "Licenses"
         return _REASONS.get(kind, "None")
 
@@ -193,10 +193,12 @@ class Line:
     @property
     def features(self) -> str:
         """What it asks of its nodes beside their names, `a&(b|c)`."""
-        asked = [each for each in dict.fromkeys(self.asked.get("constraints", ())) if not each.startswith(_BY_NAME)]
-        return "&".join(f"({each})" if "|" in each and len(asked) > 1 else each for each in asked)
+        constraints = [
+            each for each in dict.fromkeys(self.asked.get("constraints", ())) if not each.startswith(_BY_NAME)
+        ]
+        return "&".join(f"({each})" if "|" in each and len(constraints) > 1 else each for each in constraints)
 
-    def nodes_asked(self, *, excluded: bool = False) -> str:
+    def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that it names itself, or those that it does not want, as a host list."""
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
         for each in self.asked.get("constraints", ()):
@@ -246,37 +248,37 @@ class Line:
         return max(0.0, until_s - self.start_unix_s)
 
 
-def lines(job: Mapping[str, Any]) -> Iterator[Line]:
+def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
     """Yield the lines of a job: elements of an array one by one, a gang as one."""
     listed = job.get("listed") or []
     if not job["asked"].get("array"):
-        yield _whole(job, listed)
+        yield _job_row(job, listed)
         return
     _, percent, at_once = job["asked"]["array"].partition("%")
     untried = job.get("untried") or {}
     if "waiting" in untried:
-        yield Line(job, "PENDING", waiting=_one_by_one(untried["waiting"]) + percent + at_once)
+        yield JobRow(job, "PENDING", waiting=_expand_steps(untried["waiting"]) + percent + at_once)
     if "held" in untried:
-        yield Line(job, "PENDING", waiting=_one_by_one(untried["held"]) + percent + at_once, held=True)
+        yield JobRow(job, "PENDING", waiting=_expand_steps(untried["held"]) + percent + at_once, held=True)
     if "cancelled" in untried:
-        yield Line(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
+        yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
     for task in listed:
-        yield _element(job, task)
+        yield _element_row(job, task)
 
 
-def _one_by_one(text: str) -> str:
+def _expand_steps(text: str) -> str:
     """Write `0-9:3` as `0,3,6,9`: who reads lists of elements knows no steps."""
     return format_ranges(parse_ranges(text)) if ":" in text else text
 
 
-def _whole(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> Line:
+def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
     """A job that is no array: a gang's members run, end and are told of together."""
     if not listed:
-        return Line(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
+        return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
     result = worst.get("result") or {}
     nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
-    return Line(
+    return JobRow(
         job,
         state_of(job["state"], result, worst.get("frozen", False), worst.get("reason", "")),
         nodes=nodes,
@@ -288,17 +290,17 @@ def _whole(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> Line:
     )
 
 
-def _element(job: Mapping[str, Any], task: Mapping[str, Any]) -> Line:
+def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:
     result = task.get("result") or {}
-    ended = task["state"] not in ("pending", "running")
-    return Line(
+    is_finished = task["state"] not in ("pending", "running")
+    return JobRow(
         job,
         state_of(task["state"], result, task.get("frozen", False), task.get("reason", "")),
         index=task["index"],
         nodes=(task["node"],) if task["node"] and task["state"] != "pending" else (),
         start_unix_s=task.get("started_unix_s", 0.0) if task["state"] != "pending" else 0.0,
-        end_unix_s=result.get("ended_unix_s", 0.0) if ended else 0.0,
-        result=result if ended else {},
+        end_unix_s=result.get("ended_unix_s", 0.0) if is_finished else 0.0,
+        result=result if is_finished else {},
         attempt=task.get("attempt", 0),
         held=task.get("reason") == "held",
         element_id=task.get("job_id") or element_number(job["id"], task["index"]),

@@ -18,7 +18,7 @@ _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[str, Any]:
     busy = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
     address, _, port = node["address"].rpartition(":")
-    own = [each for each in features(node).split(",") if each]
+    node_features = [each for each in features(node).split(",") if each]
     offered, taken = int(megabytes(node, "allocatable")), int(megabytes(node, "committed"))
     return {
         "name": node["name"],
@@ -42,8 +42,8 @@ def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[s
         "real_memory": offered,
         "alloc_memory": taken,
         "free_mem": number(max(0, offered - int(megabytes(node, "used")))),
-        "features": own,
-        "active_features": own,
+        "features": node_features,
+        "active_features": node_features,
         "gres": extras(node, "allocatable"),
         "gres_used": extras(node, "committed"),
         "tres": totals([node]),
@@ -59,8 +59,8 @@ def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[s
 def _states(node: Mapping[str, Any]) -> list[str]:
     """The state, and what more there is to say of it."""
     state = state_of(node)
-    silent = ["NOT_RESPONDING"] * (node["state"] in ("failed", "suspect"))
-    return _STATES.get(state, [state.upper()]) + silent
+    not_responding = ["NOT_RESPONDING"] * (node["state"] in ("failed", "suspect"))
+    return _STATES.get(state, [state.upper()]) + not_responding
 
 
 def sinfo_document(each: Partition, node: Mapping[str, Any]) -> dict[str, Any]:

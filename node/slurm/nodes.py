@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.base.notation.host_lists import compress_hosts
-from node.slurm.columns import Column, plain
-from node.slurm.job_columns import memory, moment
+from node.slurm.columns import Column, normalize_name
+from node.slurm.job_columns import format_timestamp, memory
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.syntax import format_extras, format_time
 
@@ -53,14 +53,14 @@ class Partition(NamedTuple):
     accounts: tuple[str, ...] = ()
 
 
-class Group(NamedTuple):
+class NodeGroup(NamedTuple):
     """One line of sinfo: the nodes of a partition that are alike in what is shown."""
 
     partition: Partition
     nodes: tuple[Mapping[str, Any], ...]
 
     @property
-    def one(self) -> Mapping[str, Any]:
+    def representative(self) -> Mapping[str, Any]:
         """A node of it, or nothing of one."""
         return self.nodes[0] if self.nodes else {}
 
@@ -115,7 +115,7 @@ def shown_state(node: Mapping[str, Any]) -> str:
     return state_of(node) + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
-def place_in_list(node: Mapping[str, Any]) -> int:
+def sinfo_rank(node: Mapping[str, Any]) -> int:
     """Where sinfo lists a node: first those that something is wrong with, then the busy ones, then those with room."""
     state = shown_state(node)
     order = ("draining", "drained", "mixed", "allocated", "idle", "down")
@@ -134,7 +134,7 @@ def cores(node: Mapping[str, Any]) -> int:
     return int(node.get("allocatable", {}).get("cpu_milli", 0)) // 1000
 
 
-def _cpus(group: Group) -> str:
+def _cpus(group: NodeGroup) -> str:
     """Allocated, idle, other, total."""
     total = sum(map(cores, group.nodes))
     used = sum(min(cores(node), -(-node["committed"]["cpu_milli"] // 1000)) for node in group.nodes)
@@ -142,7 +142,7 @@ def _cpus(group: Group) -> str:
     return f"{used}/{max(0, total - used - other)}/{other}/{total}"
 
 
-def _counts(group: Group) -> str:
+def _counts(group: NodeGroup) -> str:
     used = sum(state_of(node) in ("allocated", "mixed", "draining") for node in group.nodes)
     idle = sum(state_of(node) == "idle" for node in group.nodes)
     return f"{used}/{idle}/{len(group.nodes) - used - idle}/{len(group.nodes)}"
@@ -150,10 +150,10 @@ def _counts(group: Group) -> str:
 
 def features(node: Mapping[str, Any]) -> str:
     """Return the labels that operators gave a node, as features."""
-    from scheduler.placement.requirements import given_labels  # takes longer than all else that sinfo does
+    from scheduler.placement.requirements import operator_labels  # takes longer than all else that sinfo does
 
-    own = sorted(given_labels(node.get("labels", {})).items())
-    return ",".join(f"{name}={value}" if value else name for name, value in own)
+    labels = sorted(operator_labels(node.get("labels", {})).items())
+    return ",".join(f"{name}={value}" if value else name for name, value in labels)
 
 
 def extras(node: Mapping[str, Any], of: str) -> str:
@@ -185,66 +185,68 @@ def totals(nodes: Iterable[Mapping[str, Any]], of: str = "allocatable") -> str:
     return f"cpu={cpus},mem={memory(size)},node={len(amounts)},billing={cpus}{extra}"
 
 
-Value = Callable[[Group], str]
+Value = Callable[[NodeGroup], str]
 
 _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     # letter, names, header, value
     ("a", "available", "AVAIL", lambda group: "up" if group.partition.up else "down"),
     ("A", "nodeai", "NODES(A/I)", lambda group: "/".join(_counts(group).split("/")[:2])),
-    ("b", "featuresact", "ACTIVE_FEATURES", lambda group: features(group.one) or "(null)"),
+    ("b", "featuresact", "ACTIVE_FEATURES", lambda group: features(group.representative) or "(null)"),
     ("B", "maxcpuspernode", "MAX_CPUS_PER_NODE", lambda _: "UNLIMITED"),
-    ("c", "cpus", "CPUS", lambda group: str(cores(group.one))),
+    ("c", "cpus", "CPUS", lambda group: str(cores(group.representative))),
     ("C", "cpusstate", "CPUS(A/I/O/T)", _cpus),
-    ("d", "disk", "TMP_DISK", lambda group: tmp_disk(group.one)),
+    ("d", "disk", "TMP_DISK", lambda group: tmp_disk(group.representative)),
     ("D", "nodes", "NODES", lambda group: str(len(group.nodes))),
-    ("e", "freemem", "FREE_MEM", lambda group: _free(group.one)),
-    ("E", "reason", "REASON", lambda group: reason(group.one) or "none"),
-    ("f", "features", "AVAIL_FEATURES", lambda group: features(group.one) or "(null)"),
+    ("e", "freemem", "FREE_MEM", lambda group: _free(group.representative)),
+    ("E", "reason", "REASON", lambda group: reason(group.representative) or "none"),
+    ("f", "features", "AVAIL_FEATURES", lambda group: features(group.representative) or "(null)"),
     ("F", "nodeaiot", "NODES(A/I/O/T)", _counts),
     ("g", "groups", "GROUPS", lambda _: "all"),
-    ("G", "gres", "GRES", lambda group: extras(group.one, "allocatable") or "(null)"),
-    ("", "gresused", "GRES_USED", lambda group: extras(group.one, "committed") or "(null)"),
-    ("", "allocmem", "ALLOCMEM", lambda group: megabytes(group.one, "committed")),
+    ("G", "gres", "GRES", lambda group: extras(group.representative, "allocatable") or "(null)"),
+    ("", "gresused", "GRES_USED", lambda group: extras(group.representative, "committed") or "(null)"),
+    ("", "allocmem", "ALLOCMEM", lambda group: megabytes(group.representative, "committed")),
     ("", "comment extra", "COMMENT", lambda _: ""),
-    ("", "port", "PORT", lambda group: group.one.get("address", "").rpartition(":")[2]),
-    ("", "statecomplete", "STATECOMPLETE", lambda group: shown_state(group.one) if group.nodes else "n/a"),
+    ("", "port", "PORT", lambda group: group.representative.get("address", "").rpartition(":")[2]),
+    ("", "statecomplete", "STATECOMPLETE", lambda group: shown_state(group.representative) if group.nodes else "n/a"),
     ("h", "oversubscribe", "OVERSUBSCRIBE", lambda _: "NO"),
-    ("H", "timestamp", "TIMESTAMP", lambda group: moment(group.one.get("closed_unix_s", 0), "Unknown")),
+    ("H", "timestamp", "TIMESTAMP", lambda group: format_timestamp(group.representative.get("closed_unix_s", 0),
+        "Unknown")),
     ("i", "reservation", "RESERVATION", lambda _: ""),
     ("I", "priorityjobfactor", "PRIO_JOB_FACTOR", lambda _: "1"),
     ("l", "time", "TIMELIMIT", lambda group: _limit(group.partition)),
     ("L", "defaulttime", "DEFAULTTIME",
      lambda group: format_time(group.partition.default_time_s) if group.partition.default_time_s else "n/a"),
-    ("m", "memory", "MEMORY", lambda group: megabytes(group.one, "allocatable")),
+    ("m", "memory", "MEMORY", lambda group: megabytes(group.representative, "allocatable")),
     ("M", "preemptmode", "PREEMPT_MODE", lambda _: "OFF"),
-    ("n", "nodehost", "HOSTNAMES", lambda group: group.one.get("name", "")),
+    ("n", "nodehost", "HOSTNAMES", lambda group: group.representative.get("name", "")),
     ("N", "nodelist", "NODELIST", lambda group: compress_hosts(node["name"] for node in group.nodes)),
-    ("o", "nodeaddr", "NODE_ADDR", lambda group: group.one.get("address", "").rpartition(":")[0]),
-    ("O", "cpusload", "CPU_LOAD", lambda group: f"{group.one.get('used', {}).get('cpu_milli', 0) / 1000:.2f}"),
+    ("o", "nodeaddr", "NODE_ADDR", lambda group: group.representative.get("address", "").rpartition(":")[0]),
+    ("O", "cpusload", "CPU_LOAD",
+        lambda group: f"{group.representative.get('used', {}).get('cpu_milli', 0) / 1000:.2f}"),
     ("p", "prioritytier", "PRIO_TIER", lambda _: "1"),
     ("P", "partition", "PARTITION", lambda group: group.partition.name + "*" * group.partition.default),
     ("r", "root", "ROOT", lambda _: "no"),
     ("R", "partitionname", "PARTITION", lambda group: group.partition.name),
     ("s", "size", "JOB_SIZE", lambda _: "1-infinite"),
     ("S", "allocnodes", "ALLOCNODES", lambda _: "all"),
-    ("t", "statecompact", "STATE", lambda group: _compact(group.one) if group.nodes else "n/a"),
-    ("T", "statelong", "STATE", lambda group: shown_state(group.one) if group.nodes else "n/a"),
-    ("u", "user", "USER", lambda group: group.one.get("closed_by") or "Unknown"),
-    ("U", "userlong", "USER", lambda group: group.one.get("closed_by") or "Unknown"),
+    ("t", "statecompact", "STATE", lambda group: _compact(group.representative) if group.nodes else "n/a"),
+    ("T", "statelong", "STATE", lambda group: shown_state(group.representative) if group.nodes else "n/a"),
+    ("u", "user", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
+    ("U", "userlong", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
     ("v", "version", "VERSION", lambda _: "23.11.4"),
     ("V", "cluster", "CLUSTER", lambda _: "fofoca"),
     ("w", "weight", "WEIGHT", lambda _: "1"),
     ("X", "sockets", "SOCKETS", lambda _: "1"),
-    ("Y", "cores", "CORES", lambda group: str(cores(group.one))),
+    ("Y", "cores", "CORES", lambda group: str(cores(group.representative))),
     ("Z", "threads", "THREADS", lambda _: "1"),
-    ("z", "socketcorethread", "S:C:T", lambda group: f"1:{cores(group.one)}:1"),
+    ("z", "socketcorethread", "S:C:T", lambda group: f"1:{cores(group.representative)}:1"),
 )  # fmt: skip
 
 
 def reason(node: Mapping[str, Any]) -> str:
     """Why a node takes nothing, or not all: an operator's words, or its own."""
-    why: str = node.get("closed_for") or node.get("trouble") or ""
-    return why
+    text: str = node.get("closed_for") or node.get("trouble") or ""
+    return text
 
 
 def _free(node: Mapping[str, Any]) -> str:
@@ -253,8 +255,8 @@ def _free(node: Mapping[str, Any]) -> str:
 
 
 BY_LETTER = {letter: Column(header, value) for letter, _, header, value in _TABLE if letter}
-BY_NAME = {plain(name): Column(header, value) for _, names, header, value in _TABLE for name in names.split()}
+BY_NAME = {normalize_name(name): Column(header, value) for _, names, header, value in _TABLE for name in names.split()}
 BY_NAME["state"] = BY_NAME["statecompact"]
 
-OF_MANY = frozenset(BY_LETTER[letter].header for letter in "ACDFN")
+AGGREGATE_COLUMNS = frozenset(BY_LETTER[letter].header for letter in "ACDFN")
 """Columns that tell of all of a line's nodes together; nodes that differ in none of the others share a line."""

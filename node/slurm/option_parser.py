@@ -22,11 +22,11 @@ class Value(Enum):
     OPTIONAL = "optional"
 
 
-class Meaning(Enum):
+class OptionSupport(Enum):
     """What becomes of an option here."""
 
     USED = "used"
-    PASSED_OVER = "ignored"
+    IGNORED = "ignored"
     REFUSED = "refused"
 
 
@@ -38,17 +38,17 @@ class Option(NamedTuple):
     name: str
     short: str = ""
     value: Value = Value.REQUIRED
-    meaning: Meaning = Meaning.USED
+    meaning: OptionSupport = OptionSupport.USED
     why: str = ""
     same_as: str = ""
-    says: str = ""
+    implied_value: str = ""
 
 
 class OptionError(Exception):
     """The caller's fault, in the words that Slurm's commands have for it."""
 
 
-class HelpAsked(OptionError):
+class HelpRequested(OptionError):
     """`--help`, `--usage` or `--version` stood among the options."""
 
 
@@ -57,7 +57,7 @@ COUNTED = ("tasks", "cpus", "gpus")
 """How names of options begin that are numbers."""
 
 
-class Parsed:
+class ParsedOptions:
     """What was said: the last value of each option, and the words that are no options."""
 
     def __init__(self, values: Mapping[str, str] | None = None, words: Iterable[str] = ()) -> None:
@@ -81,38 +81,38 @@ class Parsed:
         return self.values.get(name, default)
 
 
-def refuse(parsed: Parsed, table: Table) -> list[str]:
+def check_support(parsed: ParsedOptions, table: OptionTable) -> list[str]:
     """Return what to tell about options that mean nothing here; OptionError for one that can't be honoured."""
     given = [table.options[name] for name in parsed.values]
     for option in given:
-        if option.meaning is Meaning.REFUSED:
+        if option.meaning is OptionSupport.REFUSED:
             raise OptionError(f"--{option.name} is not supported: {option.why}")
-    return [f"--{each.name} is ignored: {each.why}" for each in given if each.meaning is Meaning.PASSED_OVER]
+    return [f"--{each.name} is ignored: {each.why}" for each in given if each.meaning is OptionSupport.IGNORED]
 
 
 def _shown_value(option: Option) -> str:
     """What stands for an option's value in help texts."""
-    of_what = option.name.split("-")
-    word = "n" if of_what[0].endswith(COUNTED) else of_what[-1]
+    name_parts = option.name.split("-")
+    word = "n" if name_parts[0].endswith(COUNTED) else name_parts[-1]
     word = {"nodes": "N", "begin": "time"}.get(option.name, word)
     return {Value.NONE: "", Value.REQUIRED: f"={word}", Value.OPTIONAL: f"[={word}]"}[option.value]
 
 
-class Table:
+class OptionTable:
     def __init__(self, options: Iterable[Option]) -> None:
         self.options: Mapping[str, Option] = {option.name: option for option in options}
         self._short = {option.short: option for option in self.options.values() if option.short}
 
-    def named(self, name: str, value: str) -> tuple[str, str]:
+    def canonical(self, name: str, value: str) -> tuple[str, str]:
         """Return under which name, and with which value, an option counts; HelpAsked."""
         option = self.options[name]
         if name in HELP:
-            raise HelpAsked(name)
-        return option.same_as or name, option.says or value
+            raise HelpRequested(name)
+        return option.same_as or name, option.implied_value or value
 
-    def parse(self, arguments: Sequence[str], *, anywhere: bool = False) -> Parsed:
+    def parse(self, arguments: Sequence[str], *, anywhere: bool = False) -> ParsedOptions:
         """Read arguments; words end the options unless they may stand `anywhere`. Raises OptionError."""
-        parsed = Parsed()
+        parsed = ParsedOptions()
         rest = list(arguments)
         while rest:
             word = rest.pop(0)
@@ -122,7 +122,7 @@ class Table:
             if word.startswith("--"):
                 self._long(word[2:], rest, parsed)
             elif word.startswith("-") and word != "-":
-                self._cluster(word[1:], rest, parsed)
+                self._short_options(word[1:], rest, parsed)
             else:
                 parsed.words.append(word)
                 if not anywhere:
@@ -130,23 +130,23 @@ class Table:
                     break
         return parsed
 
-    def described(self) -> str:
+    def help_text(self) -> str:
         """Return all options, a line each, with what becomes of them."""
         rows = []
         for each in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
             short = f"-{each.short}, " if each.short else "    "
-            why = each.why if each.meaning is Meaning.USED else f"{each.meaning.value}: {each.why}"
-            why = f"same as --{each.same_as}" if each.same_as and not each.says else why
+            explanation = each.why if each.meaning is OptionSupport.USED else f"{each.meaning.value}: {each.why}"
+            explanation = f"same as --{each.same_as}" if each.same_as and not each.implied_value else explanation
             rows += [*["", "Help options:"] * (each.name == HELP[0])]
-            rows.append(f"  {short}--{each.name}{_shown_value(each)}".ljust(40) + why)
+            rows.append(f"  {short}--{each.name}{_shown_value(each)}".ljust(40) + explanation)
         return "\n".join(map(str.rstrip, rows))
 
-    def brief(self) -> str:
+    def usage_text(self) -> str:
         """Return all options on one line."""
-        own = (each for each in self.options.values() if each.name not in HELP)
-        return " ".join(f"[--{each.name}{_shown_value(each).strip('[]')}]" for each in own)
+        options = (each for each in self.options.values() if each.name not in HELP)
+        return " ".join(f"[--{each.name}{_shown_value(each).strip('[]')}]" for each in options)
 
-    def _long(self, text: str, rest: list[str], parsed: Parsed) -> None:
+    def _long(self, text: str, rest: list[str], parsed: ParsedOptions) -> None:
         name, equals, value = text.partition("=")
         option = self._find(name)
         if option.value is Value.NONE:
@@ -156,7 +156,7 @@ class Table:
             if not rest:
                 raise OptionError(f"option '--{option.name}' requires an argument")
             value = rest.pop(0)
-        parsed.put(*self.named(option.name, value))
+        parsed.put(*self.canonical(option.name, value))
 
     def _find(self, name: str) -> Option:
         """By its whole name, or a beginning that only one has."""
@@ -165,12 +165,12 @@ class Table:
         matching = [option for option in self.options.values() if name and option.name.startswith(name)]
         if not matching:
             raise OptionError(f"unrecognized option '--{name}'")
-        if len({(option.same_as or option.name, option.says) for option in matching}) > 1:
+        if len({(option.same_as or option.name, option.implied_value) for option in matching}) > 1:
             names = " ".join(f"'--{option.name}'" for option in matching)
             raise OptionError(f"option '--{name}' is ambiguous; possibilities: {names}")
         return matching[0]
 
-    def _cluster(self, letters: str, rest: list[str], parsed: Parsed) -> None:
+    def _short_options(self, letters: str, rest: list[str], parsed: ParsedOptions) -> None:
         """Short options: several may share a dash, and the last may be followed by its value."""
         while letters:
             letter, letters = letters[0], letters[1:]
@@ -178,13 +178,13 @@ class Table:
             if option is None:
                 raise OptionError(f"invalid option -- '{letter}'")
             if option.value is Value.NONE:
-                parsed.put(*self.named(option.name, ""))
+                parsed.put(*self.canonical(option.name, ""))
                 continue
             if not letters and option.value is Value.REQUIRED:
                 if not rest:
                     raise OptionError(f"option requires an argument -- '{letter}'")
                 letters = rest.pop(0)
-            parsed.put(*self.named(option.name, letters))
+            parsed.put(*self.canonical(option.name, letters))
             return
 
 
@@ -193,7 +193,7 @@ def used(*names: str, value: Value = Value.REQUIRED) -> list[Option]:
     return [Option(name, short, value) for name, _, short in (each.partition("/") for each in names)]
 
 
-def table_of(values: str = "", flags: str = "", optional: str = "", others: Iterable[Option] = ()) -> Table:
+def table_of(values: str = "", flags: str = "", optional: str = "", others: Iterable[Option] = ()) -> OptionTable:
     """Return the options of a command that uses all: those with a value, without one, and those that may have one."""
     kinds = ((values, Value.REQUIRED), (flags, Value.NONE), (optional, Value.OPTIONAL))
-    return Table([*(option for names, value in kinds for option in used(*names.split(), value=value)), *others])
+    return OptionTable([*(option for names, value in kinds for option in used(*names.split(), value=value)), *others])

@@ -14,7 +14,7 @@ from node.slurm.option_parser import OptionError
 from scheduler.model.ranges import Ranges
 
 LINES_MAX = 10_000
-BESIDE = """before=$1 after=$2; shift 2
+PROLOG_EPILOG_SCRIPT = """before=$1 after=$2; shift 2
 while IFS= read -r line; do case $line in
 "export "*=*) export "${line#export }";;
 "unset "*) unset "${line#unset }";;
@@ -32,20 +32,20 @@ OTHERS = "*"
 _PLACEHOLDER = re.compile(r"%([to])")
 
 
-def command(text: str, more: Sequence[str] = ()) -> list[str]:
+def command(text: str, extra_arguments: Sequence[str] = ()) -> list[str]:
     """Return a command that runs the program of the task that it is; `more`: arguments that all get. OptionError."""
-    lines = [_line(words, more) for words in _entries(text)]
+    lines = [_line(words, extra_arguments) for words in _entries(text)]
     if not lines:
         raise OptionError("error: the configuration file names no program")
     lines.append("echo 'srun: error: No executable program specified for this task' >&2; exit 1")
     return ["/bin/sh", "-c", "\n".join(lines)]
 
 
-def beside(words: Sequence[str], before: str, after: str) -> list[str]:
+def with_prolog_and_epilog(words: Sequence[str], before: str, after: str) -> list[str]:
     """Return a command that runs a program before (`--task-prolog`), which may set variables, and one after it."""
     if not (before or after):
         return list(words)
-    return ["/bin/sh", "-c", BESIDE, "srun", before or ":", after or ":", *words]
+    return ["/bin/sh", "-c", PROLOG_EPILOG_SCRIPT, "srun", before or ":", after or ":", *words]
 
 
 def _entries(text: str) -> Iterator[list[str]]:
@@ -63,12 +63,13 @@ def _entries(text: str) -> Iterator[list[str]]:
             yield words
 
 
-def _line(words: Sequence[str], more: Sequence[str]) -> str:
+def _line(words: Sequence[str], extra_arguments: Sequence[str]) -> str:
     named, *program = words
     if named == OTHERS:
-        return f"exec {_told(program, more, 0)}"
+        return f"exec {_quote_program(program, extra_arguments, 0)}"
     return "\n".join(
-        f'[ "$SLURM_PROCID" -lt {first} ] || [ "$SLURM_PROCID" -gt {last} ] || exec {_told(program, more, offset)}'
+        f'[ "$SLURM_PROCID" -lt {first} ] || [ "$SLURM_PROCID" -gt {last} ] || exec '
+        f"{_quote_program(program, extra_arguments, offset)}"
         for first, last, offset in _with_offsets(parse_ranges(named))
     )
 
@@ -81,12 +82,14 @@ def _with_offsets(ranges: Ranges) -> Iterator[tuple[int, int, int]]:
         before += last - first + 1
 
 
-def _told(program: Sequence[str], more: Sequence[str], offset: int) -> str:
+def _quote_program(program: Sequence[str], extra_arguments: Sequence[str], offset: int) -> str:
     """Quote a program for the shell; %t is the task, %o its place among those of its line."""
     values = {"t": '"$SLURM_PROCID"', "o": f'"$((SLURM_PROCID - {offset}))"'}
     texts = []
     for word in program:
         parts = _PLACEHOLDER.split(word)
-        known = [values[part] if place % 2 else shlex.quote(part) * bool(part) for place, part in enumerate(parts)]
+        known = [
+            values[part] if position % 2 else shlex.quote(part) * bool(part) for position, part in enumerate(parts)
+        ]
         texts.append("".join(known) or "''")
-    return " ".join([*texts, *map(shlex.quote, more)])
+    return " ".join([*texts, *map(shlex.quote, extra_arguments)])

@@ -17,21 +17,21 @@ from node.base.notation.host_lists import expand_hosts
 from node.base.notation.job_components import VARIABLE
 from node.base.notation.job_syntax import (
     SUBMIT_LINE,
-    counts,
     job_name,
+    parse_counts,
     parse_dependencies,
-    parse_occasions,
+    parse_mail_types,
     parse_warning,
 )
 from node.slurm.jobs import DEFAULT_PARTITION, QOS
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
 
-OWN_VARIABLES = ("SLURM_", "FOFOCA_")
+JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """What another job was told of itself is not passed on."""
 NETWORKS = ("host", "bridge", "none")
 """Other words of --network are for switches that Slurm steers."""
-OWN_FOLDERS = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names, not places to write to)
+PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names, not places to write to)
 """What each job has for itself, and nobody else sees."""
 PIDS_MAX = 1 << 22
 """More than any node leaves a host's user, who has so many for each core."""
@@ -88,15 +88,15 @@ def job_body(
     if "time" in options:
         body["time_limit_s"] = parse_time(options["time"]) or None  # as there, 0 is no limit
     size, body["script"]["tasks"] = sizes(options)
-    body["env"] |= _told(options, submission.directory, body["script"]["tasks"])
+    body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if submission.line:
         body["env"][SUBMIT_LINE] = submission.line[:SUBMIT_LINE_LENGTH_MAX]
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # all memory leaves the cores as asked
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
-        from node.slurm.components import together
+        from node.slurm.components import combine_components
 
-        size, body["script"]["tasks"], body["env"][VARIABLE] = together([options, *others])
+        size, body["script"]["tasks"], body["env"][VARIABLE] = combine_components([options, *others])
     body |= size
     body["constraints"] = _constraints(options, several_nodes=body["gang"] is not None)
     body["pids_max"] = PIDS_MAX
@@ -108,12 +108,12 @@ def _check_in_order(options: Mapping[str, str]) -> None:
     readers: dict[str, Callable[[str], object]] = {
         "nodes": node_range,
         "time": parse_time,
-        "mail-type": parse_occasions,
+        "mail-type": parse_mail_types,
     }
     for name, text in options.items():
         if name in NUMBERS:
             number(options, name)
-        elif name in MEMORY_TOLD:
+        elif name in MEMORY_VARIABLES:
             parse_memory(text, name)
         elif name in readers:
             readers[name](text)
@@ -123,37 +123,51 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
     """Return the chosen variables; below them those of a login, unless all were chosen."""
     export = options.get("export", "ALL")
     chosen = environment(export, submission.environment)
-    if chosen.get("TMPDIR", "").startswith(tuple(f"{own}/" for own in OWN_FOLDERS)):
-        chosen["TMPDIR"] = OWN_FOLDERS[0]  # as slurmd does where a node has no such folder
+    if chosen.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
+        chosen["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does where a node has no such folder
     if "get-user-env" not in options and "ALL" in export.upper().split(","):
         return chosen
     return {**environment("ALL", submission.login()), **chosen, "SLURM_GET_USER_ENV": "1"}
 
 
-def doubts(options: Mapping[str, str], directory: str) -> Iterator[str]:
+def submission_warnings(options: Mapping[str, str], directory: str) -> Iterator[str]:
     """Yield what the submitter may not have meant: it is taken all the same."""
     if options.get("qos", QOS) != QOS:
         yield f"--qos={options['qos']} is ignored: the only QOS is {QOS}"
-    least, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
-    if least.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(least):
-        yield f"Warning: can't run {tasks} processes on {least} nodes, setting nnodes to {tasks}"
+    minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
+    if minimum.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(minimum):
+        yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
     for name in ("output", "error") if options.get("error") else ("output",):
         written = os.path.join(directory, options.get("chdir", ""), options.get(name, ""))
-        folder = os.path.normpath(os.path.dirname(written))
-        if own := next((each for each in OWN_FOLDERS if folder == each or folder.startswith(f"{each}/")), ""):
-            end = (
+        output_directory = os.path.normpath(os.path.dirname(written))
+        if private := next(
+            (
+                each
+                for each in PRIVATE_DIRECTORIES
+                if output_directory == each or output_directory.startswith(f"{each}/")
+            ),
+            "",
+        ):
+            consequence = (
                 "the file will be deleted when the job finishes"
-                if folder == own
+                if output_directory == private
                 else "the job will fail because that directory does not exist there"
             )
-            yield f"--{name} writes to {folder}, but each job has a private {own} on its node: {end}"
-        elif "%" not in folder and not os.path.isdir(folder):
-            yield f"--{name} writes to {folder}: the job will fail unless this directory exists when it starts"
+            yield (
+                f"--{name} writes to {output_directory}, but each job has a private {private} on its node: "
+                f"{consequence}"
+            )
+        elif "%" not in output_directory and not os.path.isdir(output_directory):
+            yield (
+                f"--{name} writes to {output_directory}: the job will fail unless this directory exists when it starts"
+            )
 
 
-def environment(export: str, own: Mapping[str, str]) -> dict[str, str]:
+def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that a job gets of those of who submits it: ALL, NONE, NIL, or names and NAME=VALUE."""
-    passed = {name: value for name, value in own.items() if not name.startswith(OWN_VARIABLES) and name != "_"}
+    passed = {
+        name: value for name, value in variables.items() if not name.startswith(JOB_VARIABLE_PREFIXES) and name != "_"
+    }
     words = [word.strip(word[0]) if word[0] in "'\"" else word for word in _EXPORTED.findall(export)]
     chosen = dict(passed) if "ALL" in map(str.upper, words) else {}
     for word in words:
@@ -165,7 +179,7 @@ def environment(export: str, own: Mapping[str, str]) -> dict[str, str]:
     return chosen
 
 
-TOLD = {
+OPTION_VARIABLES = {
     "cpus-per-gpu": "CPUS_PER_GPU", "distribution": "DISTRIBUTION", "gpu-bind": "GPU_BIND",
     "gpus-per-node": "GPUS_PER_NODE", "gpus-per-socket": "GPUS_PER_SOCKET", "gpus-per-task": "GPUS_PER_TASK",
     "hint": "HINT", "ntasks-per-core": "NTASKS_PER_CORE", "ntasks-per-gpu": "NTASKS_PER_GPU",
@@ -174,26 +188,26 @@ TOLD = {
     "cpus-per-task": "CPUS_PER_TASK", "dependency": "JOB_DEPENDENCY",
 }  # fmt: skip
 """Options that a script, and its steps, are told of as they were given; the others are in slurm_variables.py."""
-MEMORY_TOLD = {"mem": "MEM_PER_NODE", "mem-per-cpu": "MEM_PER_CPU", "mem-per-gpu": "MEM_PER_GPU"}
+MEMORY_VARIABLES = {"mem": "MEM_PER_NODE", "mem-per-cpu": "MEM_PER_CPU", "mem-per-gpu": "MEM_PER_GPU"}
 COUNT_TASKS = ("ntasks", "ntasks-per-node", "ntasks-per-gpu")
 """Without these a script is not told how many tasks it has: libraries start one for each device then."""
 
 
-def _told(options: Mapping[str, str], directory: str, tasks: int) -> dict[str, str]:
+def _request_variables(options: Mapping[str, str], directory: str, tasks: int) -> dict[str, str]:
     """Return what a script is told of how it was asked for; SLURM_SUBMIT_DIR says that this is all there is to tell."""
-    told = {variable: options[name] for name, variable in TOLD.items() if options.get(name)}
-    amounts = {variable: options[name] for name, variable in MEMORY_TOLD.items() if name in options}
+    variables = {variable: options[name] for name, variable in OPTION_VARIABLES.items() if options.get(name)}
+    amounts = {variable: options[name] for name, variable in MEMORY_VARIABLES.items() if name in options}
     amounts = amounts or {"MEM_PER_CPU": f"{MEMORY_PER_CORE_BYTES >> 20}"}
-    told |= {name: str(megabytes) for name, text in amounts.items() if (megabytes := parse_memory(text) >> 20)}
+    variables |= {name: str(megabytes) for name, text in amounts.items() if (megabytes := parse_memory(text) >> 20)}
     if any(name in options for name in COUNT_TASKS):
-        told |= dict.fromkeys(("NTASKS", "NPROCS"), str(tasks))
+        variables |= dict.fromkeys(("NTASKS", "NPROCS"), str(tasks))
     if "threads-per-core" in options:  # then a hint is not listened to
-        told.pop("HINT", None)
+        variables.pop("HINT", None)
     elif options.get("hint") == "nomultithread":
-        told["THREADS_PER_CORE"] = "1"
+        variables["THREADS_PER_CORE"] = "1"
     if "overcommit" in options:
-        told["OVERCOMMIT"] = "1"
-    return {f"SLURM_{name}": value for name, value in {**told, "SUBMIT_DIR": directory}.items()}
+        variables["OVERCOMMIT"] = "1"
+    return {f"SLURM_{name}": value for name, value in {**variables, "SUBMIT_DIR": directory}.items()}
 
 
 def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any]:
@@ -222,24 +236,26 @@ def _warning(text: str) -> dict[str, Any]:
 
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     """Nobody is told unless --mail-type says of what, as there."""
-    if on := parse_occasions(options.get("mail-type", "NONE")):
+    if on := parse_mail_types(options.get("mail-type", "NONE")):
         return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": on}
     return None
 
 
 def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str]:
-    asked = options.get("constraint", "").strip()
-    if "*" in asked:
+    expression = options.get("constraint", "").strip()
+    if "*" in expression:
         raise InvalidValue(
-            "constraint", asked, "A job has only one kind of node. Remove the counts, or submit one job for each kind."
+            "constraint",
+            expression,
+            "A job has only one kind of node. Remove the counts, or submit one job for each kind.",
         )
-    if "[" in asked and several_nodes:
+    if "[" in expression and several_nodes:
         sharing = (
             "Requiring all nodes to share one of several features is not supported. "
             "Name one feature, or allow a mix with a|b."
         )
-        raise InvalidValue("constraint", asked, sharing)
-    constraints = [asked.replace("[", "(").replace("]", ")")] if asked else []
+        raise InvalidValue("constraint", expression, sharing)
+    constraints = [expression.replace("[", "(").replace("]", ")")] if expression else []
     if options.get("exclude"):
         constraints.append(f"node not in ({', '.join(expand_hosts(options['exclude'], 'exclude'))})")
     if options.get("nodelist"):
@@ -256,13 +272,13 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     if options.get("dependency"):
         queueing |= parse_dependencies(options["dependency"], unit="m")
     if "begin" in options:
-        from node.base.notation.timestamps import read_moment
+        from node.base.notation.timestamps import parse_timestamp
 
-        queueing["begin_unix_s"] = read_moment(options["begin"], "begin", time.time())
+        queueing["begin_unix_s"] = parse_timestamp(options["begin"], "begin", time.time())
     if "nice" in options:
         queueing["nice"] = number(options, "nice") if options["nice"] else NICE_DEFAULT
     if "licenses" in options:
-        queueing["licences"] = counts(tuple(options["licenses"].split(",")), "licenses")
+        queueing["licences"] = parse_counts(tuple(options["licenses"].split(",")), "licenses")
     if "hold" in options:
         queueing["hold"] = True
     if "exclusive" in options or (options.get("mem") and not parse_memory(options["mem"])):  # 0: all there is

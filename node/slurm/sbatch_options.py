@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.slurm.option_parser import HELP, Meaning, Option, Table, Value, used
+from node.slurm.option_parser import HELP, Option, OptionSupport, OptionTable, Value, used
 
 
-def _passed_over(why: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
-    return [each._replace(meaning=Meaning.PASSED_OVER, why=why) for each in used(*names, value=value)]
+def _ignored(explanation: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
+    return [each._replace(meaning=OptionSupport.IGNORED, why=explanation) for each in used(*names, value=value)]
 
 
-def _refused(why: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
-    return [each._replace(meaning=Meaning.REFUSED, why=why) for each in used(*names, value=value)]
+def _refused(explanation: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
+    return [each._replace(meaning=OptionSupport.REFUSED, why=explanation) for each in used(*names, value=value)]
 
 
 SIZES = [
@@ -41,26 +41,26 @@ REQUEST = (
     + used("exclusive", "nice", value=Value.OPTIONAL)
     + used("hold/H", "overcommit/O", "quiet/Q", "verbose/v", "version/V", "help/h", "usage", value=Value.NONE)
     + [
-        Option("requeue", value=Value.NONE, says="yes"),
-        Option("no-requeue", value=Value.NONE, same_as="requeue", says="no"),
+        Option("requeue", value=Value.NONE, implied_value="yes"),
+        Option("no-requeue", value=Value.NONE, same_as="requeue", implied_value="no"),
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("cluster", same_as="clusters"),
     ]
-    + _passed_over("Fofoca has no such setting", "core-spec/S", "cpu-freq", "distribution/m", "gpu-bind",
+    + _ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "distribution/m", "gpu-bind",
                    "gpu-freq", "gres-flags", "hint", "mem-bind", "power", "sockets-per-node", "switches", "thread-spec",
                    "threads-per-core", "extra-node-info/B", "tres-bind", "segment", "context")
-    + _passed_over("each node counts as one socket", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
-    + _passed_over("it is only a preference", "prefer", "time-min")
-    + _passed_over("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=Value.NONE)
-    + _passed_over("there is only one cluster", "clusters/M", "cluster-constraint")
-    + _passed_over("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
-    + _passed_over("partitions provide these settings", "qos/q")
-    + _passed_over("capacity is shared according to resource requests", "oversubscribe/s", value=Value.NONE)
-    + _passed_over("nodes need no preparation", "reboot", "stepmgr", value=Value.NONE)
-    + _passed_over("jobs find free ports themselves", "resv-ports", value=Value.OPTIONAL)
-    + _passed_over("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
-    + _passed_over("tasks on a failed node are stopped or requeued", "no-kill/k", value=Value.OPTIONAL)
-    + _passed_over("the node's resource limits apply", "propagate", value=Value.OPTIONAL)
+    + _ignored("each node counts as one socket", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
+    + _ignored("it is only a preference", "prefer", "time-min")
+    + _ignored("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=Value.NONE)
+    + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
+    + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
+    + _ignored("partitions provide these settings", "qos/q")
+    + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=Value.NONE)
+    + _ignored("nodes need no preparation", "reboot", "stepmgr", value=Value.NONE)
+    + _ignored("jobs find free ports themselves", "resv-ports", value=Value.OPTIONAL)
+    + _ignored("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
+    + _ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=Value.OPTIONAL)
+    + _ignored("the node's resource limits apply", "propagate", value=Value.OPTIONAL)
     + _refused("there are no burst buffers", "bb", "bbf")
     + _refused("use --image with an image of this cluster", "container", "container-id")
     + _refused("jobs run as the submitting user", "uid", "gid")
@@ -68,23 +68,23 @@ REQUEST = (
     + _refused("use --ntasks", "ntasks-per-tres")
 )  # fmt: skip
 
-NO_LOGIN = _passed_over("--export selects the job's variables", "get-user-env", value=Value.OPTIONAL)
+NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=Value.OPTIONAL)
 IMAGE = used("image")
 """Ours: another image than the node's own software."""
 
-SBATCH = Table(
+SBATCH = OptionTable(
     REQUEST
     + IMAGE
     + used("array/a", "error/e", "export", "input/i", "open-mode", "output/o", "wrap")
     + used("kill-on-invalid-dep")
     + used("get-user-env", value=Value.OPTIONAL)
     + used("parsable", "test-only", "wait/W", value=Value.NONE)
-    + _passed_over("it is only a preference", "batch")
+    + _ignored("it is only a preference", "batch")
     + _refused("list the variables in --export", "export-file")
-    + _passed_over("#PBS lines are never read", "ignore-pbs", value=Value.NONE)
+    + _ignored("#PBS lines are never read", "ignore-pbs", value=Value.NONE)
 )
 
-SRUN = Table(
+SRUN = OptionTable(
     REQUEST
     + IMAGE
     + NO_LOGIN
@@ -93,22 +93,22 @@ SRUN = Table(
     + used("immediate/I", "kill-on-bad-exit/K", "overlap", "pty", value=Value.OPTIONAL)
     + used("label/l", "multi-prog", "oversubscribe/s", "preserve-env/E", "quit-on-interrupt", "test-only", "whole",
             value=Value.NONE)
-    + _passed_over("other jobs may share the same cores", "cpu-bind")
+    + _ignored("other jobs may share the same cores", "cpu-bind")
     + [Option("cpu_bind", same_as="cpu-bind"), Option("mem_bind", same_as="mem-bind")]
-    + _passed_over("a step always gets exactly the cores that it requests", "exact", value=Value.NONE)
-    + _passed_over("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u",
+    + _ignored("a step always gets exactly the cores that it requests", "exact", value=Value.NONE)
+    + _ignored("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u",
         "external-launcher",
                    value=Value.NONE)
-    + _passed_over("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
+    + _ignored("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
                    "send-libs", value=Value.OPTIONAL)
-    + _passed_over("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
+    + _ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
                    "threads/T", "treewidth")
     + _refused("every step must belong to a job", "no-allocate/Z", value=Value.NONE)
     + [Option("pack-group", same_as="het-group")]
     + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
 )  # fmt: skip
 
-SALLOC = Table(
+SALLOC = OptionTable(
     REQUEST
     + IMAGE
     + NO_LOGIN
@@ -116,7 +116,7 @@ SALLOC = Table(
     + used("immediate/I", "kill-command/K", value=Value.OPTIONAL)
     + used("kill-on-invalid-dep")
     + [Option("wait", "W", same_as="immediate")]
-    + _passed_over("the bell only rings with --bell", "no-bell", value=Value.NONE)
+    + _ignored("the bell only rings with --bell", "no-bell", value=Value.NONE)
     + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
 )
 
@@ -130,15 +130,15 @@ _VARIABLES = {
 """Options whose variables have other names."""
 
 
-def from_environment(prefix: str, table: Table, environment: Mapping[str, str]) -> dict[str, str]:
+def from_environment(prefix: str, table: OptionTable, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the options that variables such as SBATCH_PARTITION set; the command line goes before them."""
     options: dict[str, str] = {}
     for name, value in environment.items():
         if not name.startswith(f"{prefix}_"):
             continue
-        said = name.removeprefix(f"{prefix}_")
-        option = _VARIABLES.get(said, said.lower().replace("_", "-"))
+        suffix = name.removeprefix(f"{prefix}_")
+        option = _VARIABLES.get(suffix, suffix.lower().replace("_", "-"))
         if option in table.options and option not in HELP:
-            known, told = table.named(option, value)
-            options[known] = told
+            canonical_name, canonical_value = table.canonical(option, value)
+            options[canonical_name] = canonical_value
     return options

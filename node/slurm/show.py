@@ -18,9 +18,9 @@ from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
 from node.slurm import job_columns, nodes
 from node.slurm.columns import Column, Item
-from node.slurm.job_columns import allocated, expected_end, memory, moment, requested
-from node.slurm.jobs import Line
-from node.slurm.nodes import Group, Partition, cores, reason, shown_state, totals
+from node.slurm.job_columns import allocated, expected_end, format_timestamp, memory, requested
+from node.slurm.jobs import JobRow
+from node.slurm.nodes import NodeGroup, Partition, cores, reason, shown_state, totals
 from node.slurm.syntax import format_extras
 
 Entry = list[str]
@@ -107,15 +107,15 @@ class _Columns(dict[str, str], Generic[Item]):
 
     def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **own: object) -> None:
         super().__init__({name: printable(str(value)) for name, value in own.items() if value is not None})
-        self._own, self._columns, self._item = own, columns, item
+        self._explicit, self._columns, self._item = own, columns, item
 
     def __missing__(self, name: str) -> str:
-        if name in self._own:
+        if name in self._explicit:
             raise KeyError(name)
         return self._columns[name].of(self._item)
 
 
-def _filled(template: str, values: Mapping[str, str]) -> Entry:
+def _fill_template(template: str, values: Mapping[str, str]) -> Entry:
     """Fill in a thing's lines; one with a value that is None is left out."""
     lines = []
     for line in template.split("\n"):
@@ -124,54 +124,54 @@ def _filled(template: str, values: Mapping[str, str]) -> Entry:
     return lines
 
 
-def job_entry(line: Line, *, details: bool = False) -> Entry:
+def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     """Return a job, or an element of an array; `details`: with what it has on each node."""
-    job, asked = line.job, line.asked
-    extra = ",".join(f"gres/{each}" for each in format_extras(asked.get("extra", {})))
+    job, spec = line.job, line.asked
+    extra = ",".join(f"gres/{each}" for each in format_extras(spec.get("extra", {})))
     last = max(1, line.cpus // line.node_count) - 1
-    here = {
+    node_details = {
         "gres_of_job": extra.replace("gres/", "") or NONE,
         "here": line.node_list,
         "cpu_ids": f"0-{last}" if last else "0",
         "megabytes": line.memory_bytes >> 20,
         "gres_here": extra.replace("gres/", ""),
     }
-    return _filled(
+    return _fill_template(
         JOB,
         _Columns(
             job_columns.BY_NAME,
             line,
-            array=f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if asked.get("array") else "",
-            uid=asked.get("uid") or 0,
-            gid=asked.get("gid") or 0,
+            array=f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else "",
+            uid=spec.get("uid") or 0,
+            gid=spec.get("gid") or 0,
             code=line.exit_code,
             run=format_elapsed(line.run_s()),
-            limit=_limit(asked.get("time_limit_s")),
-            eligible=moment(max(job["submitted_unix_s"], asked.get("begin_unix_s", 0.0))),
-            start=moment(line.shown_start_unix_s, "Unknown"),
-            end=moment(expected_end(line), "Unknown"),
-            now=moment(time.time()),
+            limit=_limit(spec.get("time_limit_s")),
+            eligible=format_timestamp(max(job["submitted_unix_s"], spec.get("begin_unix_s", 0.0))),
+            start=format_timestamp(line.shown_start_unix_s, "Unknown"),
+            end=format_timestamp(expected_end(line), "Unknown"),
+            now=format_timestamp(time.time()),
             home=job["home"],
-            wanted=line.nodes_asked() or NONE,
-            unwanted=line.nodes_asked(excluded=True) or NONE,
+            wanted=line.requested_nodes() or NONE,
+            unwanted=line.requested_nodes(excluded=True) or NONE,
             first=line.nodes[0] if line.nodes else None,
-            per_task=max(1, line.cpus_asked // line.tasks),
+            per_task=max(1, line.requested_cpus // line.tasks),
             requested=requested(line),
             allocated=allocated(line) if line.start_unix_s else NONE,
             memory=memory(line.memory_bytes),
-            reserved=asked.get("reservation") or None,
-            said=asked.get("comment") or None,
+            reserved=spec.get("reservation") or None,
+            said=spec.get("comment") or None,
             gres=extra or None,
-            **(here if details and line.nodes else dict.fromkeys(here)),
+            **(node_details if details and line.nodes else dict.fromkeys(node_details)),
         ),
     )
 
 
-def step_entry(line: Line) -> Entry:
+def step_entry(line: JobRow) -> Entry:
     """Return a step that runs, as a line of its own."""
-    own = {"id": line.job["id"], "uid": line.asked.get("uid") or 0, "nodes": line.node_list or NONE}
-    times = {"start": moment(line.start_unix_s, "Unknown"), "limit": _limit(line.asked.get("time_limit_s"))}
-    return _filled(STEP, _Columns(job_columns.BY_NAME, line, **own, **times))
+    identity = {"id": line.job["id"], "uid": line.asked.get("uid") or 0, "nodes": line.node_list or NONE}
+    times = {"start": format_timestamp(line.start_unix_s, "Unknown"), "limit": _limit(line.asked.get("time_limit_s"))}
+    return _fill_template(STEP, _Columns(job_columns.BY_NAME, line, **identity, **times))
 
 
 def _limit(limit_s: float | None) -> str:
@@ -180,29 +180,29 @@ def _limit(limit_s: float | None) -> str:
 
 def node_entry(node: Mapping[str, Any], known: Iterable[Partition]) -> Entry:
     """Return a node with its partitions."""
-    own = [each for each in known if any(other["name"] == node["name"] for other in each.nodes)]
+    node_partitions = [each for each in known if any(other["name"] == node["name"] for other in each.nodes)]
     used, state = -(-node["committed"]["cpu_milli"] // 1000), shown_state(node).upper()
     taken = re.sub(",billing=[0-9]+", "", totals([{"committed": node["committed"]}], "committed")) if used else ""
-    told = f" [{node['closed_by']}@{moment(node['closed_unix_s'])}]" if node.get("closed_for") else ""
+    attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]" if node.get("closed_for") else ""
     values = _Columns(
         nodes.BY_NAME,
-        Group(Partition("", (node,)), (node,)),
+        NodeGroup(Partition("", (node,)), (node,)),
         arch=os.uname().machine,
         used=used,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
-        partitions=",".join(each.name for each in own),
+        partitions=",".join(each.name for each in node_partitions),
         all=totals([node]).replace(",node=1", ""),  # of one node it is not said that it is one
         taken=taken.replace(",node=1", ""),
-        why=reason(node) + told if reason(node) else None,
+        why=reason(node) + attribution if reason(node) else None,
     )
-    return _filled(NODE, values)
+    return _fill_template(NODE, values)
 
 
 def partition_entry(each: Partition) -> Entry:
     """Return a partition."""
     values = _Columns(
         nodes.BY_NAME,
-        Group(each, each.nodes),
+        NodeGroup(each, each.nodes),
         accounts=",".join(each.accounts) or "ALL",
         default="YES" if each.default else "NO",
         usual="NONE" if each.default_time_s is None else format_elapsed(each.default_time_s),
@@ -212,7 +212,7 @@ def partition_entry(each: Partition) -> Entry:
         cpus=sum(map(cores, each.nodes)),
         all=totals(each.nodes),
     )
-    return _filled(PARTITION, values)
+    return _fill_template(PARTITION, values)
 
 
 def reservation_entry(each: Mapping[str, Any]) -> Entry:
@@ -220,8 +220,8 @@ def reservation_entry(each: Mapping[str, Any]) -> Entry:
     start_s, end_s = each["start_unix_s"], each["end_unix_s"]
     values = {
         "name": each["name"],
-        "start": moment(start_s),
-        "end": moment(end_s),
+        "start": format_timestamp(start_s),
+        "end": format_timestamp(end_s),
         "span": format_elapsed(end_s - start_s),
         "nodes": compress_hosts(each["nodes"]),
         "count": str(len(each["nodes"])),
@@ -229,7 +229,7 @@ def reservation_entry(each: Mapping[str, Any]) -> Entry:
         "accounts": ",".join(each["accounts"]) or NONE,
         "state": "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE",
     }
-    return _filled(RESERVATION, values)
+    return _fill_template(RESERVATION, values)
 
 
 def licence_entry(each: Mapping[str, Any]) -> Entry:

@@ -38,7 +38,7 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
     if nodes is None:
         nodes = -(-tasks // per_node) if tasks and per_node else 1
     nodes = min(nodes, tasks or nodes)
-    gpus = extras_named(options, nodes, tasks or nodes * (per_node or 1))
+    gpus = requested_extras(options, nodes, tasks or nodes * (per_node or 1))
     if not tasks and not per_node and (per_gpu := number(options, "ntasks-per-gpu")):
         per_node = per_gpu * max(1, gpus[GPU])
     tasks = tasks or nodes * (per_node or 1)
@@ -59,8 +59,8 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
 
 def node_range(text: str) -> tuple[int, int]:
     """Return the least and the most nodes of `N` or `N-M`; InvalidValue."""
-    least, _, most = text.partition("-")
-    counts = [max(1, number({"nodes": each}, "nodes") or 1) for each in (least or "1", most or least)]
+    minimum, _, maximum = text.partition("-")
+    counts = [max(1, number({"nodes": each}, "nodes") or 1) for each in (minimum or "1", maximum or minimum)]
     if counts[1] < counts[0]:
         raise InvalidValue("nodes", text, "The minimum must not exceed the maximum.")
     return counts[0], counts[1]
@@ -72,25 +72,25 @@ def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) ->
     """
     if "nodes" in options and "-" not in options["nodes"]:
         return 0
-    least, most = node_range(options.get("nodes", NODES_ANY))
+    minimum, maximum = node_range(options.get("nodes", NODES_ANY))
     size, tasks = sizes({**options, "nodes": "1"} if "nodes" in options else options)
     extra, count = size["extra"].get(GPU, 0), 0
     memory_bytes = 0 if "mem" in options else size["memory_bytes"]
     for node in nodes:
-        has = node.get("allocatable", {})
-        cores, gpus = has.get("cpu_milli", 0), has.get("extra", {}).get(GPU, 0)
+        allocatable = node.get("allocatable", {})
+        cores, gpus = allocatable.get("cpu_milli", 0), allocatable.get("extra", {}).get(GPU, 0)
         if node["state"] != "alive" or not cores or (extra and not gpus):
             continue
         needed = max(
             -(-size["cpu_milli"] // cores),
             -(-extra // gpus) if extra else 1,
-            -(-memory_bytes // has.get("memory_bytes", memory_bytes or 1)),
+            -(-memory_bytes // allocatable.get("memory_bytes", memory_bytes or 1)),
         )
         count = min(count or needed, needed)
-    return count if least < count <= min(max(tasks, extra), most) else 0
+    return count if minimum < count <= min(max(tasks, extra), maximum) else 0
 
 
-def tasks_need(options: Mapping[str, str], nodes: int) -> str:
+def describe_node_need(options: Mapping[str, str], nodes: int) -> str:
     """Say what so many tasks come to, of whom nobody asked for nodes."""
     from scheduler.model.resources import format_amount  # most submissions never come here
 
@@ -99,24 +99,26 @@ def tasks_need(options: Mapping[str, str], nodes: int) -> str:
 
 
 def _memory(options: Mapping[str, str], cpus: int, gpus: int) -> dict[str, Any]:
-    usual = {"memory_bytes": cpus * MEMORY_PER_CORE_BYTES}
+    default = {"memory_bytes": cpus * MEMORY_PER_CORE_BYTES}
     if "mem" in options:
         size = parse_memory(options["mem"])
-        return {"memory_bytes": size} if size else {**usual, "limit": {"memory_bytes": NO_LIMIT_BYTES}}
+        return {"memory_bytes": size} if size else {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}}
     if "mem-per-cpu" in options:
         return {"memory_bytes": cpus * parse_memory(options["mem-per-cpu"], "mem-per-cpu")}
     if "mem-per-gpu" in options and gpus:
         return {"memory_bytes": gpus * parse_memory(options["mem-per-gpu"], "mem-per-gpu")}
-    return {**usual, "limit": {"memory_bytes": NO_LIMIT_BYTES}} if "exclusive" in options else usual
+    return {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}} if "exclusive" in options else default
 
 
-def extras_named(options: Mapping[str, str], nodes: int, tasks: int) -> Counter[str]:
+def requested_extras(options: Mapping[str, str], nodes: int, tasks: int) -> Counter[str]:
     """Return what is asked for on each node besides cores and memory: `gpu`, and `gpu/a100` of a type."""
-    here = -(-tasks // nodes)
+    tasks_per_node = -(-tasks // nodes)
     counts = _counted(options, "gres")
     if not counts[GPU]:  # as there, --gres goes first
         counts |= _counted(options, "gpus-per-node") | _counted(options, "gpus-per-socket")
-    counts |= _counted(options, "gpus-per-task", here) | _counted(options, "tres-per-task", here)  # of the same ones
+    counts |= _counted(options, "gpus-per-task", tasks_per_node) | _counted(
+        options, "tres-per-task", tasks_per_node
+    )  # of the same ones
     del counts["cpu"]
     if not counts[GPU]:  # --gpus is of the whole job; where both are given, the other says how they are spread
         counts |= _counted(options, "gpus", among=nodes)
@@ -125,22 +127,22 @@ def extras_named(options: Mapping[str, str], nodes: int, tasks: int) -> Counter[
 
 def _counted(options: Mapping[str, str], option: str, times: int = 1, among: int = 1) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for name, kind, count in _named(options, option):
+    for name, kind, count in _parse_gres(options, option):
         counts.update(dict.fromkeys((name, f"{name}/{kind}") if kind else (name,), -(-count * times // among)))
     return counts
 
 
 def gpus_of_task(options: Mapping[str, str]) -> int:
     """Return how many each task is to have for itself."""
-    named = (each for option in ("gpus-per-task", "tres-per-task") for each in _named(options, option))
+    named = (each for option in ("gpus-per-task", "tres-per-task") for each in _parse_gres(options, option))
     return sum(count for name, _, count in named if name == GPU)
 
 
 def _of_task(options: Mapping[str, str], wanted: str) -> int:
-    return next((count for name, _, count in _named(options, "tres-per-task") if name == wanted), 0)
+    return next((count for name, _, count in _parse_gres(options, "tres-per-task") if name == wanted), 0)
 
 
-def _named(options: Mapping[str, str], option: str) -> Iterator[tuple[str, str, int]]:
+def _parse_gres(options: Mapping[str, str], option: str) -> Iterator[tuple[str, str, int]]:
     """Yield name, type and count of each word; those of --gpus and its like are GPUs."""
     for word in filter(None, options.get(option, "").split(",")):
         text = word if option in ("gres", "tres-per-task") else f"{GPU}:{word}"

@@ -21,7 +21,7 @@ _GPUS = re.compile(r"(?:^|,)(?:gres/)?gpu(?::[\w.-]+)?[:=](\d{1,4})", re.IGNOREC
 _CPUS = re.compile(r"(?:^|,)cpu=(\d{1,9})", re.IGNORECASE)
 _MEMORY = re.compile(r"(?:^|,)mem=(\d{1,15}(?:\.\d+)?)([KMGTP]?)", re.IGNORECASE)
 INCLUDED_MAX = 1000
-NOT_TAKEN = {
+NOT_IMPORTED = {
     "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
                  "memspeclimit": "memory reserved for the system"},
     "partitionname": {"allowgroups": "access by group", "allowqos": "access by QOS", "qos": "partition QOS",
@@ -77,22 +77,22 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
                 defaults[kind] |= pairs
                 continue
             pairs = defaults[kind] | pairs
-            _note(site, f"{kind[:-4]} {pairs[kind]}", NOT_TAKEN[kind], pairs)
+            _note(site, f"{kind[:-4]} {pairs[kind]}", NOT_IMPORTED[kind], pairs)
             partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(pairs))
         elif kind == "nodeset":
             sets[pairs[kind]] = pairs
         elif kind == "include":
-            _note(site, "", NOT_TAKEN[""], pairs)
+            _note(site, "", NOT_IMPORTED[""], pairs)
         else:
             rules |= pairs
     if not site.nodes:
         raise InvalidValue(
             "slurm.conf", "", "; ".join(["The file must contain at least one NodeName= line", *site.not_taken])
         )
-    site.nodes = _together(site.nodes)
+    site.nodes = _merge_identical(site.nodes)
     site.name = rules.get("clustername", "")
     site.counts_memory = "memory" in rules.get("selecttypeparameters", "").lower()
-    _note(site, "", NOT_TAKEN[""], rules)
+    _note(site, "", NOT_IMPORTED[""], rules)
     members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
     site.settings += [_partition(each, members) for each in partitions]
     allowed = dict.fromkeys(account for each in site.settings for account in each.get("accounts", ()))
@@ -105,18 +105,18 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
 def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     """Add accounts and users with their shares and limits, of the rows of `sacctmgr show associations`."""
     known = {(each["kind"], each["name"]): each for each in site.settings}
-    left: Counter[str] = Counter()
+    skipped: Counter[str] = Counter()
     for row in rows:
         account, user = row["Account"], row["User"]
         if account in ("", "root") or (site.name and row.get("Cluster", site.name).lower() != site.name.lower()):
             continue
-        left.update(_not_taken(row, again=("user", user) in known))
+        skipped.update(_not_imported(row, again=("user", user) in known))
         if user and not (row.get("Partition") and ("user", user) in known):
             known["user", user] = {"kind": "user", "name": user, "account": account, **_limits(row)}
         elif not user:
             known["account", account] = {"kind": "account", "name": account, **_limits(row)}
     site.settings = list(known.values())
-    site.not_taken += [f"{count} association{'s'[: count != 1]}: {why}" for why, count in left.items()]
+    site.not_taken += [f"{count} association{'s'[: count != 1]}: {reason}" for reason, count in skipped.items()]
 
 
 def _limits(row: Mapping[str, str]) -> dict[str, int]:
@@ -129,7 +129,7 @@ def _limits(row: Mapping[str, str]) -> dict[str, int]:
     return limits
 
 
-def _not_taken(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
+def _not_imported(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
     yield from (name for name in LIMITS if row.get(name))
     kinds = (each.partition("=")[0] for each in row.get("GrpTRES", "").split(","))
     yield from (f"{kind} of GrpTRES" for kind in kinds if kind not in ("", "cpu", "mem"))
@@ -142,22 +142,22 @@ def _not_taken(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
 def _lines(text: str) -> Iterator[str]:
     """Yield the lines without comments; one that ends with a backslash goes on in the next."""
     for line in re.sub(r"\\\r?\n", " ", text).splitlines():
-        if said := re.split(r"(?<!\\)#", line)[0].strip():
-            yield said
+        if content := re.split(r"(?<!\\)#", line)[0].strip():
+            yield content
 
 
 def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator[str]:
     """Yield the lines, with those of the files that they include in their places."""
-    left, files = [*_lines(text)][::-1], 0
-    while left:
-        line = left.pop()
+    remaining, files = [*_lines(text)][::-1], 0
+    while remaining:
+        line = remaining.pop()
         more = included(line[8:].strip()) if line.lower().startswith("include ") else None
         if more is None:
             yield line
         elif (files := files + 1) > INCLUDED_MAX:
             raise InvalidValue("include", line[8:].strip(), "Files must not include each other in a cycle.")
         else:
-            left += [*_lines(more)][::-1]
+            remaining += [*_lines(more)][::-1]
 
 
 def _pairs(line: str) -> dict[str, str]:
@@ -183,7 +183,7 @@ def _nodes(pairs: Mapping[str, str]) -> SlurmNodes:
     return SlurmNodes(names, processors, _number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)))
 
 
-def _together(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
+def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
     """Return nodes that are alike as one kind: many sites have a line for each node."""
     kinds: dict[SlurmNodes, list[str]] = {}
     for each in nodes:
@@ -201,22 +201,22 @@ def _number(pairs: Mapping[str, str], name: str, default: int) -> int:
 
 
 def _partition(pairs: Mapping[str, str], sets: Mapping[str, list[str]]) -> dict[str, Any]:
-    made: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
+    partition: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
     nodes = pairs.get("nodes", "")
     if nodes and nodes.upper() != "ALL":
         names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each) or (each,))
-        made["constraints"] = [f"node in ({', '.join(names)})"]
+        partition["constraints"] = [f"node in ({', '.join(names)})"]
     for field_name, name in (("time_limit_max_s", "maxtime"), ("time_limit_default_s", "defaulttime")):
         if name in pairs and (limit_s := parse_time(pairs[name], name)):
-            made[field_name] = limit_s
+            partition[field_name] = limit_s
     accounts = pairs.get("allowaccounts", "ALL")
     if accounts.upper() != "ALL":
-        made["accounts"] = accounts.split(",")
-    made["default"] = pairs.get("default", "NO").upper() == "YES"
-    made["open"] = pairs.get("state", "UP").upper() == "UP"
+        partition["accounts"] = accounts.split(",")
+    partition["default"] = pairs.get("default", "NO").upper() == "YES"
+    partition["open"] = pairs.get("state", "UP").upper() == "UP"
     if tier := _number(pairs, "prioritytier", 1) - 1:
-        made["tier"] = max(0, tier)
-    return made
+        partition["tier"] = max(0, tier)
+    return partition
 
 
 def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]:
@@ -233,9 +233,9 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
     if not rules.get("prioritytype", "priority/multifactor").lower().endswith("multifactor"):
         return {"share_s": 0.0}
     age, share = _number(rules, "priorityweightage", 0), _number(rules, "priorityweightfairshare", 0)
-    most_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
+    max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
     half_life_s = parse_time(rules.get("prioritydecayhalflife", "7-0"), "PriorityDecayHalfLife") or 7 * DAY_S
-    return {"share_s": min(1e9, most_s * share / age) if age else 1e9 * bool(share), "half_life_s": half_life_s}
+    return {"share_s": min(1e9, max_age_s * share / age) if age else 1e9 * bool(share), "half_life_s": half_life_s}
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:

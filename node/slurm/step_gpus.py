@@ -12,13 +12,17 @@ from typing import NamedTuple
 
 from node.base.errors import InvalidValue
 from node.slurm.option_parser import OptionError
-from node.slurm.sizes import GPU, extras_named, gpus_of_task
+from node.slurm.sizes import GPU, gpus_of_task, requested_extras
 
-ASKED_BY = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
-OF_JOB = {"SLURM_GPUS_PER_TASK": "gpus-per-task", "SLURM_TRES_PER_TASK": "tres-per-task", "SLURM_GPU_BIND": "gpu-bind"}
+GPU_OPTIONS = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
+INHERITED_VARIABLES = {
+    "SLURM_GPUS_PER_TASK": "gpus-per-task",
+    "SLURM_TRES_PER_TASK": "tres-per-task",
+    "SLURM_GPU_BIND": "gpu-bind",
+}
 """What a job was told that its steps do as well."""
 BINDS = "Use none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST."
-SEE = """case $SLURM_LOCALID in %s esac
+VISIBILITY_SCRIPT = """case $SLURM_LOCALID in %s esac
 for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
 eval "all=\\${$name-}"
 [ -z "$all" ] || export "$name=$([ -z "$own" ] || echo "$all" | cut -d, -f"$own")"
@@ -34,57 +38,57 @@ class StepGpus(NamedTuple):
     of_node: int
     bind: str = ""
 
-    def own(self, mask: int) -> list[int]:
+    def indices(self, mask: int) -> list[int]:
         """Return the step's by their places among its job's; `mask`: those that it alone was given, a bit each."""
-        given = [place for place in range(self.of_node) if mask >> place & 1]
+        given = [index for index in range(self.of_node) if mask >> index & 1]
         return given or list(range(self.of_node if self.wanted is None else min(self.wanted, self.of_node)))
 
 
-def step_gpus(asked: Mapping[str, str], variables: Mapping[str, str], nodes: int, tasks: int) -> StepGpus:
+def step_gpus(step_options: Mapping[str, str], variables: Mapping[str, str], nodes: int, tasks: int) -> StepGpus:
     """Return what a step's options, and its job's `variables`, come to. OptionError, InvalidValue."""
-    asks = any(name in asked for name in ASKED_BY)
-    inherited = {option: variables[name] for name, option in OF_JOB.items() if name in variables}
-    options = {**({} if asks else inherited), **asked}
-    here = int(variables.get("SLURM_GPUS_ON_NODE", 0))
-    told = any(name in options for name in ASKED_BY)
-    count = extras_named(options, nodes, tasks)[GPU] if told else None
-    if count and count > here and (here or "SLURM_GPUS" not in variables):
+    requests_gpus = any(name in step_options for name in GPU_OPTIONS)
+    inherited = {option: variables[name] for name, option in INHERITED_VARIABLES.items() if name in variables}
+    options = {**({} if requests_gpus else inherited), **step_options}
+    node_gpus = int(variables.get("SLURM_GPUS_ON_NODE", 0))
+    has_request = any(name in options for name in GPU_OPTIONS)
+    count = requested_extras(options, nodes, tasks)[GPU] if has_request else None
+    if count and count > node_gpus and (node_gpus or "SLURM_GPUS" not in variables):
         raise OptionError(
             f"error: Unable to create step for job {variables.get('SLURM_JOB_ID')}: Invalid generic resource (gres) "
-            f"specification ({count} GPUs on a node, and the job has {here})"
+            f"specification ({count} GPUs on a node, and the job has {node_gpus})"
         )
     per_task = gpus_of_task(options)
     return StepGpus(
-        count if here else None, here, options.get("gpu-bind") or (f"per_task:{per_task}" if per_task else "")
+        count if node_gpus else None, node_gpus, options.get("gpu-bind") or (f"per_task:{per_task}" if per_task else "")
     )
 
 
-def each_sees(words: Sequence[str], gpus: StepGpus, mask: int, tasks: int) -> list[str]:
+def with_visible_gpus(words: Sequence[str], gpus: StepGpus, mask: int, tasks: int) -> list[str]:
     """Return a command that sees its task's GPUs alone; `tasks`: the most on a node. InvalidValue."""
-    own = gpus.own(mask)
-    shares = [list(dict.fromkeys(_share(gpus.bind, own, task))) for task in range(tasks)]
+    indices = gpus.indices(mask)
+    shares = [list(dict.fromkeys(_share(gpus.bind, indices, task))) for task in range(tasks)]
     if not gpus.of_node or all(share == list(range(gpus.of_node)) for share in shares):
         return list(words)
-    cases = (f"{task}) own={','.join(str(place + 1) for place in share)};;" for task, share in enumerate(shares))
-    return ["/bin/sh", "-c", SEE % " ".join(cases), "srun", *words]
+    cases = (f"{task}) own={','.join(str(index + 1) for index in share)};;" for task, share in enumerate(shares))
+    return ["/bin/sh", "-c", VISIBILITY_SCRIPT % " ".join(cases), "srun", *words]
 
 
-def _share(bind: str, own: Sequence[int], task: int) -> Iterator[int]:
+def _share(bind: str, indices: Sequence[int], task: int) -> Iterator[int]:
     """Yield what one of a node's tasks sees of the step's."""
     kind, _, value = re.sub(r"^(quiet|verbose|q|v),?", "", bind).partition(":")
     if kind in ("", "none", "closest"):
-        yield from own
+        yield from indices
     elif not re.fullmatch(r"\d{1,4}(,\d{1,4})*", value) or (kind != "map_gpu" and not value.strip("0")):
         raise InvalidValue("gpu-bind", bind, BINDS)
-    elif not own:
+    elif not indices:
         return
     elif kind == "map_gpu":
-        places = value.split(",")
-        yield own[int(places[task % len(places)]) % len(own)]
+        mapping = value.split(",")
+        yield indices[int(mapping[task % len(mapping)]) % len(indices)]
     elif kind == "single":
-        yield own[task // int(value) % len(own)]
+        yield indices[task // int(value) % len(indices)]
     elif kind == "per_task":
         count = int(value)
-        yield from (own[place % len(own)] for place in range(task * count, (task + 1) * count))
+        yield from (indices[index % len(indices)] for index in range(task * count, (task + 1) * count))
     else:
         raise InvalidValue("gpu-bind", bind, BINDS)

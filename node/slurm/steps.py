@@ -12,17 +12,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
-from node.base.notation.host_lists import expand_hosts, hosts_in_order, repeated
+from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import format_ranges, parse_job
-from node.slurm.option_parser import OptionError, Parsed, Table, refuse
+from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
 from node.slurm.syntax import parse_time
-from scheduler.model.ranges import joined
+from scheduler.model.ranges import union_ranges
 
 PROGRAM = "/run/fofoca/bin/srun"
 """Inside every job of a host's user."""
 TASKS_MAX = 4_096
 """On one node."""
-OF_STEPS = frozenset({
+STEP_OPTIONS = frozenset({
     "chdir", "cpus-per-task", "distribution", "epilog", "error", "exclude", "export", "gpu-bind", "gpus",
     "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "het-group", "input", "job-name", "jobid",
     "kill-on-bad-exit", "label", "mpi", "multi-prog", "nodelist", "nodes", "ntasks", "ntasks-per-node", "open-mode",
@@ -33,7 +33,7 @@ OF_STEPS = frozenset({
 TOO_MANY_NODES = "error: Unable to create step for job {}: Node count specification invalid"
 
 
-class Allocation(NamedTuple):
+class SlurmAllocation(NamedTuple):
     """A job that runs, as its variables tell it. `shown`: those of its nodes that a step may have. `tasks`: 0 where
     nobody asked for any, which is one on each node."""
 
@@ -44,13 +44,13 @@ class Allocation(NamedTuple):
     variables: Mapping[str, str]
 
     @classmethod
-    def read(cls, variables: Mapping[str, str]) -> Allocation:
+    def read(cls, variables: Mapping[str, str]) -> SlurmAllocation:
         """Of a job's environment; inside a step that launches MPI programs, SLURM_JOB_NODELIST has the step's alone."""
         listed = expand_hosts(variables.get("SLURM_JOB_NODELIST") or variables.get("SLURM_NODELIST", "localhost"))
         nodes = tuple(filter(None, variables.get("FOFOCA_NODES", "").split(","))) or tuple(listed)
-        shown = tuple(node for node in nodes if node in listed)
+        usable_nodes = tuple(node for node in nodes if node in listed)
         job = variables.get("SLURM_ARRAY_JOB_ID") or str(parse_job(variables["SLURM_JOB_ID"])[0])
-        return cls(job, nodes, shown, int(variables.get("SLURM_NTASKS", 0)), variables)
+        return cls(job, nodes, usable_nodes, int(variables.get("SLURM_NTASKS", 0)), variables)
 
 
 class StepRequest(NamedTuple):
@@ -66,13 +66,13 @@ class StepRequest(NamedTuple):
     def tasks_per_node(self) -> list[int]:
         """As many on each as can be, the first ones one more."""
         each, more = divmod(self.tasks, self.node_count)
-        return [each + (place < more) for place in range(self.node_count)]
+        return [each + (node_index < more) for node_index in range(self.node_count)]
 
     @property
     def ranks(self) -> list[list[int]]:
         """The tasks of each node: neighbours together, or dealt one by one."""
         if self.cyclic:
-            return [list(range(place, self.tasks, self.node_count)) for place in range(self.node_count)]
+            return [list(range(node_index, self.tasks, self.node_count)) for node_index in range(self.node_count)]
         by_node, first = [], 0
         for count in self.tasks_per_node:
             by_node.append(list(range(first, first + count)))
@@ -80,7 +80,7 @@ class StepRequest(NamedTuple):
         return by_node
 
 
-def step_request(parsed: Parsed, allocation: Allocation) -> StepRequest:
+def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequest:
     """Return what a step is to have of its job; OptionError for what it can't, in srun's words."""
     if "time" in parsed:
         parse_time(parsed.get("time"))  # so that no step is counted for it
@@ -88,7 +88,7 @@ def step_request(parsed: Parsed, allocation: Allocation) -> StepRequest:
     nodes, per_node = _number(parsed, "nodes"), _number(parsed, "ntasks-per-node")
     cpus = _number(parsed, "cpus-per-task")
     if cpus and not (per_node or allocation.tasks or "ntasks" in parsed):  # as many as have room
-        per_node = _of_job(allocation, "SLURM_JOB_CPUS_PER_NODE") // cpus
+        per_node = _job_number(allocation, "SLURM_JOB_CPUS_PER_NODE") // cpus
     tasks = _number(parsed, "ntasks") or (nodes or len(named) or len(allocation.shown)) * per_node or 0
     tasks = tasks or max(allocation.tasks, nodes, len(named)) or len(allocation.shown)
     count = len(named) or nodes or min(len(allocation.shown), tasks if not per_node else -(-tasks // per_node))
@@ -97,44 +97,46 @@ def step_request(parsed: Parsed, allocation: Allocation) -> StepRequest:
     count = min(count, tasks)
     if -(-tasks // count) > TASKS_MAX:
         raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
-    how = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
+    distribution = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
     return StepRequest(
         tasks=tasks,
         node_count=count,
         nodes=named[:count],
-        cpus_per_task=cpus or _of_job(allocation, "SLURM_CPUS_PER_TASK"),
-        cyclic=how.split(":")[0].split(",")[0].lower() == "cyclic",
+        cpus_per_task=cpus or _job_number(allocation, "SLURM_CPUS_PER_TASK"),
+        cyclic=distribution.split(":")[0].split(",")[0].lower() == "cyclic",
     )
 
 
-def passed_over(parsed: Parsed, table: Table) -> list[str]:
+def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[str]:
     """Return what to tell about options that mean nothing for a step; OptionError for one that can't be honoured."""
-    told = refuse(parsed, table)
+    warnings = check_support(parsed, table)
     if "image" in parsed:
         raise OptionError("--image is not supported: a step uses its job's image")
-    named = {line.split()[0] for line in told}
-    others = [f"--{name}" for name in parsed.values if name not in OF_STEPS]
-    return told + [f"{name} is ignored: a step uses its job's settings" for name in others if name not in named]
+    named = {line.split()[0] for line in warnings}
+    others = [f"--{name}" for name in parsed.values if name not in STEP_OPTIONS]
+    return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others if name not in named]
 
 
-def described(parsed: Parsed) -> list[str]:
+def describe_options(parsed: ParsedOptions) -> list[str]:
     """Return what srun tells of itself under -v, first its options; tools read these lines."""
     values = {**parsed.values, "verbose": str(len(parsed.lists.get("verbose", ())))}
     rule = f"{'-' * 20} {'-' * 20}"
     return ["defined options", rule, *(f"{name:<20}: {value or 'set'}" for name, value in values.items()), rule]
 
 
-def launching(allocation: Allocation, request: StepRequest, step: int, places: Sequence[int]) -> list[str]:
+def describe_launch(
+    allocation: SlurmAllocation, request: StepRequest, step: int, node_indices: Sequence[int]
+) -> list[str]:
     """Return which nodes a job has, and which of a step's tasks start where."""
-    told = [f"jobid {allocation.job}: nodes({len(allocation.nodes)}):`{hosts_in_order(allocation.nodes)}'"]
-    for place, ranks in zip(places, request.ranks, strict=True):
-        spans = format_ranges(joined((rank, rank) for rank in ranks))
-        where = f"on host {allocation.nodes[place]}, {len(ranks)} tasks: {spans}"
-        told.append(f"launching StepId={allocation.job}.{step} {where}")
-    return told
+    messages = [f"jobid {allocation.job}: nodes({len(allocation.nodes)}):`{hosts_in_order(allocation.nodes)}'"]
+    for node_index, ranks in zip(node_indices, request.ranks, strict=True):
+        spans = format_ranges(union_ranges((rank, rank) for rank in ranks))
+        where = f"on host {allocation.nodes[node_index]}, {len(ranks)} tasks: {spans}"
+        messages.append(f"launching StepId={allocation.job}.{step} {where}")
+    return messages
 
 
-def _named_nodes(parsed: Parsed, allocation: Allocation) -> tuple[int, ...]:
+def _named_nodes(parsed: ParsedOptions, allocation: SlurmAllocation) -> tuple[int, ...]:
     if "nodelist" in parsed:
         names = expand_hosts(parsed.get("nodelist"))
         missing = [name for name in names if name not in allocation.shown]
@@ -151,13 +153,13 @@ def _named_nodes(parsed: Parsed, allocation: Allocation) -> tuple[int, ...]:
     return tuple(allocation.nodes.index(name) for name in allocation.shown[first:] if name not in without)
 
 
-def _of_job(allocation: Allocation, variable: str) -> int:
+def _job_number(allocation: SlurmAllocation, variable: str) -> int:
     """Of a list such as 4(x2),8 the first."""
     match = re.match(r"[1-9]\d{0,8}", allocation.variables.get(variable, ""), re.ASCII)
     return int(match[0]) if match else 1
 
 
-def _number(parsed: Parsed, name: str) -> int:
+def _number(parsed: ParsedOptions, name: str) -> int:
     """0 where it is not given; of a range such as 1-4 the first."""
     text = parsed.get(name).partition("-")[0] if name == "nodes" else parsed.get(name)
     if not text:
@@ -168,10 +170,10 @@ def _number(parsed: Parsed, name: str) -> int:
 
 
 def step_variables(
-    parsed: Parsed, request: StepRequest, step: int, names: Sequence[str], job_name: str
+    parsed: ParsedOptions, request: StepRequest, step: int, names: Sequence[str], job_name: str
 ) -> dict[str, str]:
     """Return the `SLURM_*` variables that all tasks of a step have alike."""
-    per_node = repeated(request.tasks_per_node)
+    per_node = format_repeated_counts(request.tasks_per_node)
     exact = any(name in parsed for name in ("cpus-per-task", "exact", "exclusive"))
     values = {
         "STEP_ID": step,
@@ -192,34 +194,34 @@ def step_variables(
     return {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
 
 
-def kills_on_bad_exit(parsed: Parsed) -> bool:
+def kills_on_bad_exit(parsed: ParsedOptions) -> bool:
     """Whether a task that fails ends the others."""
     return parsed.get("kill-on-bad-exit", "0") != "0"
 
 
-def orders(
-    parsed: Parsed,
+def encode_launch_spec(
+    parsed: ParsedOptions,
     request: StepRequest,
     step: int,
-    place: int,
+    node_index: int,
     environment: Mapping[str, str],
-    folder: str,
+    directory: str,
     umask: int = 0o022,
 ) -> bytes:
     """Return what `srun --part` reads first, on the node at that place of the step's."""
-    texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, place, environment))
-    texts += f"d{parsed.get('chdir', folder)}\0u{umask:o}\0"
+    texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
+    texts += f"d{parsed.get('chdir', directory)}\0u{umask:o}\0"
     content = texts.encode("utf-8", "surrogateescape")
     return b"%d\n%b" % (len(content), content)
 
 
 def _texts(
-    parsed: Parsed, request: StepRequest, step: int, place: int, environment: Mapping[str, str]
+    parsed: ParsedOptions, request: StepRequest, step: int, node_index: int, environment: Mapping[str, str]
 ) -> Iterator[str]:
     yield from (f"V{name}={value}" for name, value in environment.items())
-    yield from (f"r{rank}" for rank in request.ranks[place])
+    yield from (f"r{rank}" for rank in request.ranks[node_index])
     yield from (f"W{word}" for word in parsed.words)
-    yield from (f"n{request.tasks}", f"s{step}", f"N{place}")
+    yield from (f"n{request.tasks}", f"s{step}", f"N{node_index}")
     for letter, name in (("i", "input"), ("o", "output"), ("e", "error"), ("w", "wait")):
         if name in parsed:
             yield letter + parsed.get(name)

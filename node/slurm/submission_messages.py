@@ -21,7 +21,7 @@ IMPOSSIBLE = "Requested node configuration is not available"
 NO_GRES = "Invalid generic resource (gres) specification"
 WOULD_WAIT = "urn:fofoca:problem:would-wait"
 NEVER_MET = "Job dependency problem"
-SENTENCES = {
+MESSAGES_BY_FIELD = {
     "queueing.partition": "Invalid partition name specified",
     "queueing.account": "Invalid account or account/partition combination specified",
     "queueing.reservation": "Requested reservation is invalid",
@@ -32,14 +32,14 @@ SENTENCES = {
     "array": "Invalid job array specification",
 }
 """By the field that is refused."""
-_TYPES = {
+_MESSAGES_BY_TYPE = {
     "urn:fofoca:problem:busy": "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)",
     WOULD_WAIT: IMPOSSIBLE,
     "urn:fofoca:problem:not-permitted": "Access/permission denied",
 }
 
 
-def not_understood(error: InvalidValue) -> tuple[str, int]:
+def invalid_option_message(error: InvalidValue) -> tuple[str, int]:
     """Return what is told of an option's value that means nothing, and the exit code."""
     if error.field == "dependency":
         return f"{BATCH_FAILED}: {NEVER_MET}", 1
@@ -53,19 +53,19 @@ def not_understood(error: InvalidValue) -> tuple[str, int]:
     return f"Invalid --{error.field} specification", 255
 
 
-class NotTaken(NodeError):
+class SubmissionRejected(NodeError):
     """A submission that failed; its text is what follows `error: `, a line or two."""
 
 
-def not_taken(problem: ApiProblem, failed: str = BATCH_FAILED) -> NotTaken:
+def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Return how a refusal is told."""
-    sentence = SENTENCES.get(str(problem.document.get("field"))) or _TYPES.get(problem.type)
+    sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
-        return NotTaken(f"{failed}: {problem}")
-    return NotTaken(f"{problem}\n{failed}: {sentence}")
+        return SubmissionRejected(f"{failed}: {problem}")
+    return SubmissionRejected(f"{problem}\n{failed}: {sentence}")
 
 
-def hopeless(
+def unschedulable_message(
     warnings: Sequence[str],
     nodes: Iterable[Mapping[str, Any]],
     failed: str = BATCH_FAILED,
@@ -78,23 +78,25 @@ def hopeless(
     never = [each for each, code in coded if code == "never-met"]
     if never:
         return f"{'; '.join(never)}\n{failed}: {NEVER_MET}"
-    short = [each for each, code in coded if code == "no-such-node"]
+    no_node_warnings = [each for each, code in coded if code == "no-such-node"]
     nodes = list(nodes)
-    if short and (sentence := _unknown(body, nodes)):
-        return f"{short[0].partition(': ')[2]}\n{sentence if sentence == NO_GRES else f'{failed}: {sentence}'}"
-    if short and all(node["state"] == "alive" and node["accepting"] for node in nodes):
-        return f"{short[0].partition(': ')[2]}\n{failed}: {IMPOSSIBLE}"
+    if no_node_warnings and (sentence := _unknown_resource_message(body, nodes)):
+        return (
+            f"{no_node_warnings[0].partition(': ')[2]}\n{sentence if sentence == NO_GRES else f'{failed}: {sentence}'}"
+        )
+    if no_node_warnings and all(node["state"] == "alive" and node["accepting"] for node in nodes):
+        return f"{no_node_warnings[0].partition(': ')[2]}\n{failed}: {IMPOSSIBLE}"
     return ""
 
 
-def _unknown(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
+def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
     """Return Slurm's sentence for what no node is called, or has."""
     names = {node["name"] for node in nodes}
     for each in body.get("constraints", ()):
         if each.startswith("node in (") and not set(each[9:-1].split(", ")) <= names:
             return "Invalid node name specified"
         if re.fullmatch(r"[\w.-]+", each) and not any(each in node["labels"] for node in nodes):
-            return SENTENCES["constraints"]
+            return MESSAGES_BY_FIELD["constraints"]
     offered = {name for node in nodes for name in node["allocatable"].get("extra", {})}
     return "" if {name.partition("/")[0] for name in body.get("extra", ())} <= offered else NO_GRES
 
@@ -109,9 +111,9 @@ def _code_of_text(warning: str) -> str:
 def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
     """Return when and where a job would start (`--test-only`); NotTaken for one that never would."""
     if not forecast.get("places") and forecast.get("start_in_s") is None:
-        raise NotTaken(f"allocation failure: {forecast['summary']}")
-    moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
+        raise SubmissionRejected(f"allocation failure: {forecast['summary']}")
+    start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     cpus = -(-body.get("cpu_milli", 1000) // 1000) * (body.get("gang") or {}).get("nodes", 1)
     where = compress_hosts(forecast.get("places") or ()) or "(none)"
-    return f"Job 0 to start at {moment} using {cpus} processors on nodes {where} in partition {partition} "
+    return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "

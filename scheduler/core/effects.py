@@ -19,11 +19,11 @@ class Effects:
     def __init__(self, now: float) -> None:
         self.now = now
         self.answer: object = None
-        self.only_heard = False
+        self.report_only = False
         """Whether the event was only another node's report."""
         self._changes: dict[tuple[str, str], Change] = {}
         self._actions: list[Action] = []
-        self._mail: dict[str, list[Item]] = {}
+        self._outbox: dict[str, list[Item]] = {}
         self._jobs: dict[int, None] = {}
         self._notices: list[Notice] = []
         self.counts: dict[Count, int] = {}
@@ -31,7 +31,7 @@ class Effects:
     def count(self, event: Count, times: int = 1) -> None:
         self.counts[event] = self.counts.get(event, 0) + times
 
-    def tell(self, notice: Notice) -> None:
+    def notify(self, notice: Notice) -> None:
         """Send an event to everybody who follows them."""
         self._notices.append(notice)
 
@@ -47,11 +47,11 @@ class Effects:
 
     def send(self, to: str, item: Item) -> None:
         """Tell another node (or ourselves) something; all items to one node travel together, in order."""
-        self._mail.setdefault(to, []).append(item)
+        self._outbox.setdefault(to, []).append(item)
 
-    def tells(self, node: str) -> bool:
+    def has_items_for(self, node: str) -> bool:
         """Whether a node is told anything."""
-        return node in self._mail
+        return node in self._outbox
 
     def job_changed(self, job: int) -> None:
         """Wake the callers that wait for this job, once."""
@@ -62,6 +62,6 @@ class Effects:
 
     def outcome(self) -> Outcome:
         actions = [*self._actions, *(JobChanged(job) for job in self._jobs)]
-        for to, items in self._mail.items():
+        for to, items in self._outbox.items():
             actions.extend(Send(to, message) for message in encode(items))
         return Outcome(list(self._changes.values()), actions, self.answer, self._notices)

@@ -40,17 +40,17 @@ ALLOCATIONS = "allocations"
 META = "meta"
 TIMELINES = "timelines"
 HOME = "home."
-MOMENT = "moment."
+VOTE = "moment."
 RANGE = "range."
 MAY_LACK_COMMITS = "may_lack_commits"
-LEARNT = "learnt"
+LEARNED = "learnt"
 SETTINGS = "settings"
 SERVICES = "services"
 SCHEDULES = "schedules"
 SITES = "sites"
 USAGE = "usage"
-TABLES = (JOBS, TASKS, ALLOCATIONS, LEARNT, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE)
-HOST_LOCAL_TABLES = frozenset({ALLOCATIONS, LEARNT})
+TABLES = (JOBS, TASKS, ALLOCATIONS, LEARNED, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE)
+HOST_LOCAL_TABLES = frozenset({ALLOCATIONS, LEARNED})
 """Tables that must survive the agent, but not the host: when a host loses power its containers are gone too, and their
 homes find out by asking (Census)."""
 
@@ -119,7 +119,7 @@ def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
     return {key: decoder.decode(value) for key, value in rows.get(table, {}).items()}
 
 
-def task_key(key: str) -> tuple[int, int]:
+def parse_task_key(key: str) -> tuple[int, int]:
     """Split a task's key into (job, index)."""
     job, index = key.split(".")
     return int(job), int(index)

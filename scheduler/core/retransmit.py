@@ -20,7 +20,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.model.config import SchedulerConfig
 
-WAIT_KEPT = 0.75
+TIMEOUT_DECAY = 0.75
 """How much of a slow peer's longer wait is left after each quick answer."""
 
 K = TypeVar("K", bound=Hashable)
@@ -34,10 +34,10 @@ class _Peer(Generic[K]):
     """
 
     wait_s: float
-    fresh: dict[K, None] = field(default_factory=dict)
+    unsent: dict[K, None] = field(default_factory=dict)
     sent: dict[K, tuple[int, float]] = field(default_factory=dict)
-    rings: int = 0
-    answered_s: float = inf
+    timeouts: int = 0
+    acked_sent_s: float = inf
 
 
 class Retransmitter(Generic[K]):
@@ -52,7 +52,7 @@ class Retransmitter(Generic[K]):
         config: SchedulerConfig,
         timers: Timers,
         reachable: Callable[[str], bool],
-        speak: Callable[[Effects, str, list[K]], None],
+        send_items: Callable[[Effects, str, list[K]], None],
         wait_s: float | None = None,
         wait_max_s: float | None = None,
     ) -> None:
@@ -62,12 +62,12 @@ class Retransmitter(Generic[K]):
         self._config = config
         self._timers = timers
         self._reachable = reachable
-        self._send_pending = speak
+        self._send_pending = send_items
         self._peers: dict[str, _Peer[K]] = {}
         self._slow: dict[str, float] = {}
         """The first wait for peers that take longer to answer."""
         self._touched: dict[str, None] = {}
-        timers.handle(**{kind: self.ring})
+        timers.handle(**{kind: self.on_timeout})
 
     def send(self, peer: str, key: K) -> None:
         """Say this at the end of the event, and again until it is answered."""
@@ -75,7 +75,7 @@ class Retransmitter(Generic[K]):
         if state is None:
             state = self._peers[peer] = _Peer(self._slow.get(peer, self._wait_s))
         state.sent.pop(key, None)
-        state.fresh[key] = None
+        state.unsent[key] = None
         self._touched[peer] = None
 
     def acknowledge(self, peer: str, key: K) -> None:
@@ -84,20 +84,20 @@ class Retransmitter(Generic[K]):
         if state is None:
             return
         if (sent := state.sent.pop(key, None)) is not None:
-            state.answered_s = min(state.answered_s, sent[1])
-        state.fresh.pop(key, None)
+            state.acked_sent_s = min(state.acked_sent_s, sent[1])
+        state.unsent.pop(key, None)
         state.wait_s = self._slow.get(peer, self._wait_s)
         self._touched[peer] = None
 
     def is_pending(self, peer: str, key: K) -> bool:
         state = self._peers.get(peer)
-        return state is not None and (key in state.sent or key in state.fresh)
+        return state is not None and (key in state.sent or key in state.unsent)
 
     def resend_all(self, peer: str) -> None:
         """The peer can be reached (again): send everything anew."""
         state = self._peers.get(peer)
         if state is not None:
-            state.fresh = {**dict.fromkeys(state.sent), **state.fresh}
+            state.unsent = {**dict.fromkeys(state.sent), **state.unsent}
             state.sent = {}
             state.wait_s = self._wait_s
             self._timers.cancel((self.kind, peer))
@@ -112,16 +112,16 @@ class Retransmitter(Generic[K]):
         self._peers.pop(peer, None)
         self._timers.cancel((self.kind, peer))
 
-    def ring(self, fx: Effects, peer: str) -> None:
+    def on_timeout(self, fx: Effects, peer: str) -> None:
         """The alarm (kind, peer) rang: repeat what was unanswered at its last ring already."""
         state = self._peers.get(peer)
         if state is None or not self._reachable(peer):
             return
-        late = [key for key, (rings, _) in state.sent.items() if rings < state.rings]
-        state.rings += 1
-        if late:
+        overdue = [key for key, (timeouts, _) in state.sent.items() if timeouts < state.timeouts]
+        state.timeouts += 1
+        if overdue:
             state.wait_s = min(2 * state.wait_s, self._config.retry_max_s)
-            self._send_pending(fx, peer, late)
+            self._send_pending(fx, peer, overdue)
         self._touched[peer] = None
 
     def flush(self, fx: Effects) -> None:
@@ -135,25 +135,25 @@ class Retransmitter(Generic[K]):
         state = self._peers.get(peer)
         if state is None:
             return
-        if state.answered_s < inf:
-            self._learn_wait(peer, fx.now - state.answered_s)
-            state.answered_s = inf
-        if not state.fresh and not state.sent:
+        if state.acked_sent_s < inf:
+            self._adapt_timeout(peer, fx.now - state.acked_sent_s)
+            state.acked_sent_s = inf
+        if not state.unsent and not state.sent:
             self._drop(peer)
             return
         if not self._reachable(peer):
             return
-        keys = list(islice(state.fresh, max(0, self._config.window - len(state.sent))))
+        keys = list(islice(state.unsent, max(0, self._config.window - len(state.sent))))
         for key in keys:
-            del state.fresh[key]
-            state.sent[key] = state.rings, fx.now
+            del state.unsent[key]
+            state.sent[key] = state.timeouts, fx.now
         if keys:
             self._send_pending(fx, peer, keys)
         self._timers.set_if_unset((self.kind, peer), fx.now + state.wait_s)
 
-    def _learn_wait(self, peer: str, took_s: float) -> None:
+    def _adapt_timeout(self, peer: str, took_s: float) -> None:
         """An answer to a repeated entry counts for the first time it was sent, so that the wait can grow."""
-        wait_s = min(max(2 * took_s, WAIT_KEPT * self._slow.get(peer, 0.0)), self._wait_max_s)
+        wait_s = min(max(2 * took_s, TIMEOUT_DECAY * self._slow.get(peer, 0.0)), self._wait_max_s)
         if wait_s > self._wait_s:
             self._slow[peer] = wait_s
         else:

@@ -17,7 +17,7 @@ FAILURES_MAX = 2
 """How many failures of its instances a new version may have before it is given up."""
 STUCK_S = 600.0
 """A new version is also given up if no further instance gets ready for this long."""
-ROOM_PATIENCE_S = 3.0
+CAPACITY_WAIT_S = 3.0
 """A new instance waits this long for room before an old one makes it some."""
 
 
@@ -36,11 +36,11 @@ class RolloutInstance:
     node: str = ""
     waits_s: float | None = None
     leaving: bool = False
-    hopeless: bool = False
+    unschedulable: bool = False
     failures: int = 0
     why: str = ""
-    gives_room: bool = True
-    behind: bool = False
+    frees_capacity: bool = True
+    behind_others: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,105 +71,107 @@ class RolloutStep:
 
     start: int = 0
     stop: tuple[int, ...] = ()
-    give_up: str = ""
+    abort_reason: str = ""
     done: bool = False
-    doing: str = ""
+    activity: str = ""
 
 
 def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> RolloutStep:
     """Return what brings the instances nearer to the goal."""
-    staying = [each for each in instances if not each.leaving]
-    new = [each for each in staying if each.version == goal.version]
-    old = [each for each in staying if each.version != goal.version]
+    active = [each for each in instances if not each.leaving]
+    new = [each for each in active if each.version == goal.version]
+    old = [each for each in active if each.version != goal.version]
     leaving = [each for each in instances if each.leaving]
-    if not goal.proven and (why := _failed(goal, new)):
-        return RolloutStep(give_up=why, doing=f"version {goal.version} failed: {why}")
-    ready, coming = [each for each in new if each.ready], [each for each in new if not each.ready]
+    if not goal.proven and (reason := _abort_reason(goal, new)):
+        return RolloutStep(abort_reason=reason, activity=f"version {goal.version} failed: {reason}")
+    ready, starting = [each for each in new if each.ready], [each for each in new if not each.ready]
     idle, serving = [each for each in old if not each.ready], [each for each in old if each.ready]
-    stop = surplus_of(new, len(new) - goal.replicas)
-    surplus = [*idle, *surplus_of(serving, len(serving) - max(0, goal.replicas - len(ready)))]
+    stop = pick_surplus(new, len(new) - goal.replicas)
+    surplus = [*idle, *pick_surplus(serving, len(serving) - max(0, goal.replicas - len(ready)))]
     missing = max(0, goal.replicas - len(new))
-    start = min(missing, max(0, goal.at_once - len(coming))) if old else missing
+    start = min(missing, max(0, goal.at_once - len(starting))) if old else missing
     if goal.in_place:
         start = min(start, max(0, goal.replicas - len(new) - len(old) - len(leaving)))
     # End no more serving instances than may be missing.
     spare = len(ready) + len(serving) - (min(goal.replicas, goal.served) - goal.at_once)
-    stuck = any((each.waits_s or 0.0) >= ROOM_PATIENCE_S and not each.behind for each in coming)
-    no_room = (stuck and not leaving) or (goal.in_place and missing > start)
-    room = [] if surplus or not no_room else surplus_of([each for each in serving if each.gives_room], spare)
-    stop += surplus or room
+    stuck = any((each.waits_s or 0.0) >= CAPACITY_WAIT_S and not each.behind_others for each in starting)
+    blocked = (stuck and not leaving) or (goal.in_place and missing > start)
+    to_evict = [] if surplus or not blocked else pick_surplus([each for each in serving if each.frees_capacity], spare)
+    stop += surplus or to_evict
     done = not old and not start and not stop and len(ready) == goal.replicas
-    doing = "" if done else _doing(goal, start, stop, coming, room, leaving or old)
-    return RolloutStep(start, tuple(each.job for each in stop), "", done, doing)
+    activity = "" if done else _describe_step(goal, start, stop, starting, to_evict, leaving or old)
+    return RolloutStep(start, tuple(each.job for each in stop), "", done, activity)
 
 
-def have_own_files(instances: Sequence[RolloutInstance]) -> bool:
+def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
     """Whether each instance has its node for itself: where several write to one folder, more may."""
     nodes = [each.node for each in instances if each.node and not each.leaving]
     return len(set(nodes)) == len(nodes)
 
 
-def _failed(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
+def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     """Return why a new version is no good, if it isn't."""
     if goal.failures + sum(each.failures for each in new) >= FAILURES_MAX:
-        why = next((each.why for each in new if each.failures and each.why), "")
-        return why or f"its instances exited {FAILURES_MAX} times before becoming ready"
-    lost = [each for each in new if each.failures and (each.waits_s or 0.0) >= ROOM_PATIENCE_S]
+        reason = next((each.why for each in new if each.failures and each.why), "")
+        return reason or f"its instances exited {FAILURES_MAX} times before becoming ready"
+    lost = [each for each in new if each.failures and (each.waits_s or 0.0) >= CAPACITY_WAIT_S]
     if goal.stuck_s and lost:
         return f"{lost[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
-        why = next((f": {each.why}" for each in new if not each.ready and each.why), "")
-        return f"no further instance became ready for {STUCK_S / 60:g} minutes{why}"
-    return next((each.why for each in new if each.hopeless), "")
+        reason = next((f": {each.why}" for each in new if not each.ready and each.why), "")
+        return f"no further instance became ready for {STUCK_S / 60:g} minutes{reason}"
+    return next((each.why for each in new if each.unschedulable), "")
 
 
-def surplus_of(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
+def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
     """Return the `count` instances to end first: those not ready, then those on the fullest nodes, then the newest."""
     if count <= 0:
         return []
-    crowd = Counter(each.node for each in instances if each.node)
+    per_node = Counter(each.node for each in instances if each.node)
     chosen: list[RolloutInstance] = []
-    left = list(instances)
-    for _ in range(min(count, len(left))):
-        worst = max(left, key=lambda each: (not each.ready, crowd[each.node], each.job))
-        crowd[worst.node] -= 1
-        left.remove(worst)
+    remaining = list(instances)
+    for _ in range(min(count, len(remaining))):
+        worst = max(remaining, key=lambda each: (not each.ready, per_node[each.node], each.job))
+        per_node[worst.node] -= 1
+        remaining.remove(worst)
         chosen.append(worst)
     return chosen
 
 
-def _doing(
+def _describe_step(
     goal: RolloutGoal,
     start: int,
     stop: Sequence[RolloutInstance],
-    coming: Sequence[RolloutInstance],
-    room: Sequence[RolloutInstance],
-    ending: Sequence[RolloutInstance],
+    starting: Sequence[RolloutInstance],
+    to_evict: Sequence[RolloutInstance],
+    stopping: Sequence[RolloutInstance],
 ) -> str:
-    said = []
-    because = (
+    phrases = []
+    cause = (
         "old and new instances would write to the same volumes"
         if goal.in_place
         else "there is no capacity for both old and new instances"
     )
     if start:
-        said.append(f"starting {_count(start)} of version {goal.version}")
+        phrases.append(f"starting {_format_count(start)} of version {goal.version}")
     if stop:
-        said.append(f"stopping {_count_old(stop)}{f' first, because {because}' if room else ''}")
-    if not start and not stop and coming:
-        first = coming[0]
-        why = f": {first.why}" if first.why else ""
-        where = f" on {first.node}" if first.node and len({each.node for each in coming}) == 1 else ""
-        said.append(f"waiting for {_count(len(coming))} of version {goal.version}{where}{why}")
-    elif not said:
-        said.append(f"waiting for {_count_old(ending)} to stop{f' first, because {because}' if goal.in_place else ''}")
-    return ", ".join(said)
+        phrases.append(f"stopping {_format_instances(stop)}{f' first, because {cause}' if to_evict else ''}")
+    if not start and not stop and starting:
+        first = starting[0]
+        reason = f": {first.why}" if first.why else ""
+        where = f" on {first.node}" if first.node and len({each.node for each in starting}) == 1 else ""
+        phrases.append(f"waiting for {_format_count(len(starting))} of version {goal.version}{where}{reason}")
+    elif not phrases:
+        phrases.append(
+            f"waiting for {_format_instances(stopping)} to stop{f' first, because {cause}' if goal.in_place else ''}"
+        )
+    return ", ".join(phrases)
 
 
-def _count_old(instances: Sequence[RolloutInstance]) -> str:
+def _format_instances(instances: Sequence[RolloutInstance]) -> str:
     versions = ", ".join(str(each) for each in sorted({each.version for each in instances}))
-    return f"{_count(len(instances))} of version {versions}"
+    return f"{_format_count(len(instances))} of version {versions}"
 
 
-def _count(count: int) -> str:
+def _format_count(count: int) -> str:
     return f"{count} instance{'s' * (count != 1)}"

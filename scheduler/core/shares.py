@@ -6,10 +6,10 @@ fixed multiple of what is left gets no more. The number of owners need not be kn
 
 from __future__ import annotations
 
-TIMES_LEFT = 4
+THRESHOLD_FACTOR = 4
 """A single owner gets four fifths, each of two gets four ninths."""
 
 
-def may_have_more(own: int, taken: int, most: int) -> bool:
+def is_below_threshold(owned: int, taken: int, limit: int) -> bool:
     """Whether an owner that has `own` may take one more, where all have `taken` of `most`."""
-    return own < TIMES_LEFT * (most - taken)
+    return owned < THRESHOLD_FACTOR * (limit - taken)

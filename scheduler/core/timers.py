@@ -29,7 +29,7 @@ class Timers:
         """Say what timers of these kinds do."""
         self._handlers.update(handlers)
 
-    def ring(self, fx: Effects, key: Key) -> None:
+    def fire(self, fx: Effects, key: Key) -> None:
         """Do what a timer that was due is for; a kind that nobody handles is a bug where it was set."""
         kind, detail = key
         self._handlers[kind](fx) if detail is None else self._handlers[kind](fx, detail)
@@ -54,7 +54,7 @@ class Timers:
         return self._at[key][0] if key in self._at else None
 
     def next(self) -> float | None:
-        self._skim()
+        self._drop_stale()
         return self._heap[0][0] if self._heap else None
 
     def pop_due(self, now: float, mark: int) -> Key | None:
@@ -63,14 +63,14 @@ class Timers:
         A timer set after `mark` is left for the next call, so that one which sets itself again at once can't loop for
         ever.
         """
-        self._skim()
+        self._drop_stale()
         if not self._heap or self._heap[0][0] > now or self._heap[0][1] > mark:
             return None
         key = heapq.heappop(self._heap)[2]
         del self._at[key]
         return key
 
-    def _skim(self) -> None:
+    def _drop_stale(self) -> None:
         while self._heap and self._at.get(self._heap[0][2]) != self._heap[0][:2]:
             heapq.heappop(self._heap)
 

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import Any, Generic, Protocol, TypeVar
 
-REMOVED_KEEP_S = 30 * 86_400.0
+TOMBSTONE_TTL_S = 30 * 86_400.0
 
 
 class VersionedEntry(Protocol):
@@ -31,7 +31,7 @@ class VersionedEntry(Protocol):
 E = TypeVar("E", bound=VersionedEntry)
 
 
-def order_of(entry: VersionedEntry) -> tuple[int, int]:
+def version_key(entry: VersionedEntry) -> tuple[int, int]:
     """Return the key by which two entries of a name are compared: the higher wins."""
     return entry.version, entry.author
 
@@ -68,41 +68,41 @@ class VersionedMap(Generic[E]):
     def version_for(self, name: str, unix_s: float) -> int:
         """Return the version of a change made now; where the map is full that of a new name is above the oldest removed
         one's, whose place it takes."""
-        old, oldest = self._entries.get(name), self._oldest_removed() if self.full else None
+        old, oldest = self._entries.get(name), self._oldest_tombstone() if self.full else None
         return max(next_version(old, unix_s), oldest.version + 1 if old is None and oldest is not None else 0)
 
-    def make_room(self, entry: E) -> str:
+    def evict_tombstone(self, entry: E) -> str:
         """Have a full map forget the removed entry that changed first, if that was before this one; return its name, ""
         for none. A node that was away meanwhile may bring that entry back."""
-        oldest = self._oldest_removed() if self.full and entry.name not in self._entries else None
-        if oldest is None or order_of(oldest) >= order_of(entry):
+        oldest = self._oldest_tombstone() if self.full and entry.name not in self._entries else None
+        if oldest is None or version_key(oldest) >= version_key(entry):
             return ""
         del self._entries[oldest.name]
         return oldest.name
 
-    def _oldest_removed(self) -> E | None:
-        return min((each for each in self._entries.values() if each.value is None), key=order_of, default=None)
+    def _oldest_tombstone(self) -> E | None:
+        return min((each for each in self._entries.values() if each.value is None), key=version_key, default=None)
 
-    def takes(self, entry: E) -> bool:
+    def accepts(self, entry: E) -> bool:
         """Whether an entry of another node makes sense here."""
         return True
 
     def merge(self, entries: Iterable[E], unix_s: float) -> list[E]:
         """Merge entries, and return those that were newer than the known ones."""
-        taken = []
+        merged = []
         for entry in entries:
             old = self._entries.get(entry.name)
             stale = entry.forget_unix_s and entry.forget_unix_s < unix_s
-            if stale or (old is not None and order_of(old) >= order_of(entry)) or not self.takes(entry):
+            if stale or (old is not None and version_key(old) >= version_key(entry)) or not self.accepts(entry):
                 continue
             if old is None and self.full:
                 continue
             self._entries[entry.name] = entry
-            taken.append(entry)
+            merged.append(entry)
         self._digest = b""
-        return taken
+        return merged
 
-    def forget(self, unix_s: float) -> list[str]:
+    def drop_expired(self, unix_s: float) -> list[str]:
         """Drop removed entries whose time is over; return their names."""
         names = [name for name, each in self._entries.items() if 0 < each.forget_unix_s < unix_s]
         for name in names:
@@ -114,6 +114,6 @@ class VersionedMap(Generic[E]):
     def digest(self) -> bytes:
         """Eight bytes that differ whenever two maps differ."""
         if not self._digest:
-            words = [f"{name} {order_of(self._entries[name])}" for name in sorted(self._entries)]
-            self._digest = hashlib.blake2b("\n".join(words).encode(), digest_size=8).digest()
+            lines = [f"{name} {version_key(self._entries[name])}" for name in sorted(self._entries)]
+            self._digest = hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest()
         return self._digest

@@ -20,7 +20,7 @@ from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
-FENCE_KEEP = 100_000
+FENCE_ENTRIES_MAX = 100_000
 """How many ended or refused tasks a node remembers, so that late doubles start nothing."""
 
 Refusal = tuple[str, int, int]
@@ -35,14 +35,14 @@ class Admission(NodePart):
         self._gang_reservations = gang_reservations
         self._fence: OrderedDict[tuple[int, int], int] = OrderedDict()
 
-    def decide(self, fx: Effects, home: str, order: Admit, id_: AllocationId) -> Refusal | None:
+    def decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
         """Return None if the attempt may start; what was reserved for it, or for an older one, is released."""
         if self._gang_reservations.release(home, id_):
             return None
         self._gang_reservations.drop_older(home, id_)
         if id_.attempt <= self._fence.get((id_.job, id_.index), 0):
             return ANSWERED_BEFORE, 0, 0
-        return self.refusal(fx, home, order)
+        return self.refusal_for(fx, home, request)
 
     def raise_fence(self, id_: AllocationId) -> None:
         """Remember that attempts up to this one never start here (again). Beyond the bound the oldest entries are
@@ -51,31 +51,31 @@ class Admission(NodePart):
         key = (id_.job, id_.index)
         self._fence[key] = max(id_.attempt, self._fence.get(key, 0))
         self._fence.move_to_end(key)
-        while len(self._fence) > FENCE_KEEP:
+        while len(self._fence) > FENCE_ENTRIES_MAX:
             self._fence.popitem(last=False)
 
-    def refusal(self, fx: Effects, home: str, order: Admit) -> Refusal | None:
+    def refusal_for(self, fx: Effects, home: str, request: Admit) -> Refusal | None:
         """Return None if there is room for one more task of the job, and nothing else is in its way."""
-        if order.boot_epoch != self._boot_epoch:
-            return NODE_RESTARTED, order.boot_epoch, self._boot_epoch
-        if order.epoch and order.epoch < self._reporter.epoch:
-            return "the request is from an older leader", order.epoch, self._reporter.epoch
+        if request.boot_epoch != self._boot_epoch:
+            return NODE_RESTARTED, request.boot_epoch, self._boot_epoch
+        if request.epoch and request.epoch < self._reporter.epoch:
+            return "the request is from an older leader", request.epoch, self._reporter.epoch
         if self._reporter.measured is None:
             return "the node is starting", 0, 0
         if not self._reporter.accepting:
             return "the node is not accepting new tasks", 0, 0
-        if self._reporter.disabled:
-            return self._reporter.disabled, 0, 0
-        affinity = affinity_constraints(order.spec, order.job)
-        constraints = (*requirements(order.spec), *affinity)
+        if self._reporter.disabled_reason:
+            return self._reporter.disabled_reason, 0, 0
+        affinity = affinity_constraints(request.spec, request.job)
+        constraints = (*requirements(request.spec), *affinity)
         if (constraint := first_unmet(constraints, self._labels(bool(affinity)))) is not None:
             return describe_missing(constraint), 0, 0
-        if (reserved := self._job_policy.refusal(order.spec, self._me, fx.now)) is not None:
+        if (reserved := self._job_policy.refusal(request.spec, self._me, fx.now)) is not None:
             return reserved, 0, 0
         free = self._capacity.free
-        if (short := shortage(order.spec.request, free)) is not None:
-            return short.dimension, short.need, short.free
-        return self._blocked_by_hold(fx, home, order, free)
+        if (deficit := shortage(request.spec.request, free)) is not None:
+            return deficit.dimension, deficit.need, deficit.free
+        return self._blocked_by_hold(fx, home, request, free)
 
     def _labels(self, running_tags: bool) -> dict[str, str]:
         measured = self._reporter.measured
@@ -84,9 +84,9 @@ class Admission(NodePart):
             labels[RUNNING_TAGS] = self._reporter.running_tags.as_label()
         return labels
 
-    def _blocked_by_hold(self, fx: Effects, home: str, order: Admit, free: Resources) -> Refusal | None:
+    def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
         """Refuse what would take capacity held for a better-ranked job."""
-        need, run_s = order.spec.request, expected_run_s(order.spec, self._config)
-        known = (order.epoch, order.go)
-        hold = self._holds.blocking_hold(fx.now, home, order.job, order.rank, known, run_s, need, free)
+        need, run_s = request.spec.request, expected_run_s(request.spec, self._config)
+        leader_position = (request.epoch, request.directive_id)
+        hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)
         return (f"held for job {hold.job}", 0, 0) if hold is not None else None

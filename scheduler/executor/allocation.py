@@ -21,14 +21,14 @@ class LocalAllocation:
     allocation: Allocation
     running: bool = False
     started_unix_s: float = 0.0
-    reach: Endpoint = NO_ENDPOINT
+    endpoint: Endpoint = NO_ENDPOINT
     condition: Condition = NO_CONDITION
     unhealthy: str = ""
     frozen_for: FrozenFor | None = None
-    stood: FreezeTotals | None = None
+    freeze_totals: FreezeTotals | None = None
     stopping: bool = False
-    sent_away: str = ""
-    updated: int = 0
+    eviction_reason: str = ""
+    update_revision: int = 0
     result: Result | None = None
 
     @property
@@ -39,6 +39,6 @@ class LocalAllocation:
     def write(self, fx: Effects) -> None:
         """Make durable what a new agent has to know of it."""
         record = AllocationRecord(
-            self.allocation, self.result, self.unhealthy, self.frozen_for, self.stood, self.sent_away
+            self.allocation, self.result, self.unhealthy, self.frozen_for, self.freeze_totals, self.eviction_reason
         )
         put_allocation(fx, record)

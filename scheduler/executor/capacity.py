@@ -54,12 +54,12 @@ class NodeCapacity:
 
     def free_without(self, keys: Collection[Hashable], frozen: Collection[Hashable] = ()) -> Resources:
         """Return what could be committed if these live allocations were gone, and those were frozen."""
-        gone = [self._reserved[key].amount for key in keys]
-        if self._exclusive > sum(each.get(WHOLE_NODE) for each in gone):
+        released = [self._reserved[key].amount for key in keys]
+        if self._exclusive > sum(each.get(WHOLE_NODE) for each in released):
             return Resources()
         lent = Resources(sum(self._reserved[key].amount.cpu_milli for key in frozen))
-        committed = self._committed - self.overcommit.frees(sum(gone, lent), self._committed)
-        return self.permitted - (committed + WHOLE if self.containers > len(gone) else committed)
+        committed = self._committed - self.overcommit.freed_by(sum(released, lent), self._committed)
+        return self.permitted - (committed + WHOLE if self.containers > len(released) else committed)
 
     def reserve(self, key: Hashable, claim: Claim, end_s: float) -> None:
         """Add a live allocation, with its expected end (infinity: unknown)."""
@@ -108,6 +108,6 @@ class NodeCapacity:
         """Return the expected releases in order of time, without allocations that have no end."""
         return sorted((each for each in self._reserved.values() if each.at_s < inf), key=lambda each: each.at_s)
 
-    def frees(self, amount: Resources) -> Resources:
+    def freed_by(self, amount: Resources) -> Resources:
         """Return how much can be committed anew once tasks with these requests have ended."""
-        return self.overcommit.frees(amount, self._committed)
+        return self.overcommit.freed_by(amount, self._committed)

@@ -12,55 +12,62 @@ from collections.abc import Iterable, Mapping
 
 from scheduler.core.effects import Effects
 from scheduler.executor.freezing import PreemptionFreezer
-from scheduler.executor.part import EndTask, NodePart, NodeShared, burden_of, cost_of, tell_of
-from scheduler.model.actions import WeighContainer
+from scheduler.executor.part import (
+    NodePart,
+    NodeShared,
+    StopTaskCallback,
+    describe_lost_work,
+    emit_task_event,
+    eviction_candidate,
+)
+from scheduler.model.actions import SetCpuWeight
 from scheduler.model.events import TaskUse
-from scheduler.model.notice import NoticeKind, phrase
+from scheduler.model.notice import NoticeKind, format_notice_text
 from scheduler.model.resources import format_amount
 from scheduler.model.task import AllocationId
 from scheduler.overcommit.relief import choose_victim
 
-FREEZE_AFTER, MOVE_AFTER, CALM_AFTER = 4, 20, 2
+FREEZE_AFTER, EVICT_AFTER, RECOVER_AFTER = 4, 20, 2
 """Samples in a row with too little CPU before a task is frozen, and moved; and with enough before the shortage is over.
 """
-LIGHT_PERMILLE = 100
+THROTTLED_PERMILLE = 100
 """So much of its weight has a task that takes too much."""
 GRACE_S = 30.0
-FROZEN_S = 600.0
+FREEZE_MAX_S = 600.0
 """How long a task is frozen at most. If there is still too little CPU then, another one is frozen."""
 
 
 class CpuGuard(NodePart):
-    def __init__(self, node: NodeShared, freezer: PreemptionFreezer, end: EndTask) -> None:
+    def __init__(self, node: NodeShared, freezer: PreemptionFreezer, stop_task: StopTaskCallback) -> None:
         super().__init__(node)
         self._freezer = freezer
-        self._end = end
-        self._light: set[AllocationId] = set()
-        self._busy = self._calm = 0
+        self._stop_task = stop_task
+        self._throttled: set[AllocationId] = set()
+        self._overloaded_samples = self._normal_samples = 0
 
     @property
-    def short(self) -> bool:
-        return self._busy > 0
+    def under_pressure(self) -> bool:
+        return self._overloaded_samples > 0
 
     def allocation_ended(self, id_: AllocationId) -> None:
-        self._light.discard(id_)
+        self._throttled.discard(id_)
 
-    def on_sample(self, fx: Effects, tasks: Iterable[TaskUse], *, over: bool) -> None:
+    def on_sample(self, fx: Effects, tasks: Iterable[TaskUse], *, overloaded: bool) -> None:
         """Take a sample; `over`: the tasks wanted more than there is of what they asked for."""
-        self._calm = 0 if over else self._calm + 1
-        if over:
-            self._busy += 1
-        elif self._calm >= CALM_AFTER:
-            self._busy = 0
+        self._normal_samples = 0 if overloaded else self._normal_samples + 1
+        if overloaded:
+            self._overloaded_samples += 1
+        elif self._normal_samples >= RECOVER_AFTER:
+            self._overloaded_samples = 0
         live = {each.id: each for each in tasks if each.id in self._allocations and self._allocations[each.id].live}
-        self._weigh(fx, live)
-        if not over or self._busy <= FREEZE_AFTER:
+        self._update_weights(fx, live)
+        if not overloaded or self._overloaded_samples <= FREEZE_AFTER:
             return
-        frozen = self._freezer.freeze_lowest(fx, {id_: each.cpu_milli for id_, each in live.items()}, FROZEN_S)
-        if not frozen and self._busy > MOVE_AFTER:
-            self._send_away(fx, live)
+        frozen = self._freezer.freeze_lowest(fx, {id_: each.cpu_milli for id_, each in live.items()}, FREEZE_MAX_S)
+        if not frozen and self._overloaded_samples > EVICT_AFTER:
+            self._evict_one(fx, live)
 
-    def _weigh(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
+    def _update_weights(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
         """Tasks above their request have less weight until they are below it, or the shortage is over.
 
         A task below its request gets its full weight back: then all tasks are equally short.
@@ -68,29 +75,41 @@ class CpuGuard(NodePart):
         excess = {
             id_: each.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli for id_, each in live.items()
         }
-        for id_ in excess if self.short else ():
-            if id_ not in self._light and excess[id_] > 0:
-                self._light.add(id_)
-                fx.act(WeighContainer(id_, LIGHT_PERMILLE))
-                more = format_amount("cpu", round(excess[id_]))
-                why = f"{self._me} is low on CPU and the task uses {more} more than it requested"
-                tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_SQUEEZED, phrase("throttled", why))
-            elif id_ in self._light and excess[id_] < 0:
-                self._ease(fx, id_, "the task no longer uses more than it requested")
-        for id_ in () if self.short else tuple(self._light):
-            self._ease(fx, id_, f"{self._me} has enough CPU again")
+        for id_ in excess if self.under_pressure else ():
+            if id_ not in self._throttled and excess[id_] > 0:
+                self._throttled.add(id_)
+                fx.act(SetCpuWeight(id_, THROTTLED_PERMILLE))
+                excess_text = format_amount("cpu", round(excess[id_]))
+                reason = f"{self._me} is low on CPU and the task uses {excess_text} more than it requested"
+                emit_task_event(
+                    fx,
+                    self._me,
+                    self._allocations[id_],
+                    NoticeKind.TASK_SQUEEZED,
+                    format_notice_text("throttled", reason),
+                )
+            elif id_ in self._throttled and excess[id_] < 0:
+                self._unthrottle(fx, id_, "the task no longer uses more than it requested")
+        for id_ in () if self.under_pressure else tuple(self._throttled):
+            self._unthrottle(fx, id_, f"{self._me} has enough CPU again")
 
-    def _ease(self, fx: Effects, id_: AllocationId, why: str) -> None:
-        self._light.discard(id_)
-        fx.act(WeighContainer(id_, 1000))
-        tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_EASED, phrase("no longer throttled", why))
+    def _unthrottle(self, fx: Effects, id_: AllocationId, reason: str) -> None:
+        self._throttled.discard(id_)
+        fx.act(SetCpuWeight(id_, 1000))
+        emit_task_event(
+            fx,
+            self._me,
+            self._allocations[id_],
+            NoticeKind.TASK_EASED,
+            format_notice_text("no longer throttled", reason),
+        )
 
-    def _send_away(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
+    def _evict_one(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
         """Move the batch task of the lowest tier that loses least, unless one is ending already."""
-        if any(each.sent_away and each.result is None for each in self._allocations.values()):
+        if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
             return
-        chosen = choose_victim(burden_of(fx.now, self._allocations[id_], self._job_policy) for id_ in live)
-        if chosen is not None and chosen.movable:
-            assert isinstance(chosen.key, AllocationId)
-            why = f"{self._me} committed more CPU than it has; {cost_of(chosen)}"
-            self._end(fx, self._allocations[chosen.key], why, GRACE_S)
+        victim = choose_victim(eviction_candidate(fx.now, self._allocations[id_], self._job_policy) for id_ in live)
+        if victim is not None and victim.movable:
+            assert isinstance(victim.key, AllocationId)
+            reason = f"{self._me} committed more CPU than it has; {describe_lost_work(victim)}"
+            self._stop_task(fx, self._allocations[victim.key], reason, GRACE_S)

@@ -8,7 +8,7 @@ agent measures only while little is free. Does not know file systems.
 from __future__ import annotations
 
 from scheduler.core.effects import Effects
-from scheduler.executor.part import EndTask, NodePart, NodeShared
+from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
 from scheduler.model.actions import RemoveContainer
 from scheduler.model.events import DiskMeasured
 from scheduler.model.resources import format_amount
@@ -17,34 +17,34 @@ from scheduler.model.task import AllocationId
 
 
 class DiskGuard(NodePart):
-    def __init__(self, node: NodeShared, end: EndTask) -> None:
+    def __init__(self, node: NodeShared, stop_task: StopTaskCallback) -> None:
         super().__init__(node)
-        self._end = end
+        self._stop_task = stop_task
 
     def on_measured(self, fx: Effects, event: DiskMeasured) -> None:
         """Little is free: choose one that has to go, unless what is going already makes room."""
-        leaving, excess = 0, dict[AllocationId, int]()
+        reclaimable, excess = 0, dict[AllocationId, int]()
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)
             if local is not None and local.live:
-                excess[id_] = amount - (0 if event.of_files else _asked_bytes(local.allocation.spec.files))
+                excess[id_] = amount - (0 if event.counts_files else _requested_bytes(local.allocation.spec.files))
                 continue
-            leaving += amount
+            reclaimable += amount
             if local is not None and local.result is not None:
                 fx.act(RemoveContainer(id_))  # its home may be away for long
-        chosen = max(excess, key=excess.__getitem__, default=None)
-        if leaving >= event.least or chosen is None or excess[chosen] < event.least:
+        victim = max(excess, key=excess.__getitem__, default=None)
+        if reclaimable >= event.minimum or victim is None or excess[victim] < event.minimum:
             return
-        local = self._allocations[chosen]
-        wrote, free = (_say(each, event.of_files) for each in (excess[chosen], event.free))
+        local = self._allocations[victim]
+        wrote, free = (_format_usage(each, event.counts_files) for each in (excess[victim], event.free))
         local.unhealthy = f"wrote {wrote} more than it requested to the disk of {self._me}, which has {free} left"
-        self._end(fx, local, local.unhealthy, 0.0)
+        self._stop_task(fx, local, local.unhealthy, 0.0)
 
 
-def _asked_bytes(files: Files) -> int:
+def _requested_bytes(files: Files) -> int:
     scratch = files.scratch.size_bytes if files.scratch is not None else 0
     return max(files.free_bytes, files.root_bytes + scratch)
 
 
-def _say(amount: int, of_files: bool) -> str:
+def _format_usage(amount: int, of_files: bool) -> str:
     return f"{amount} files" if of_files else format_amount("memory", amount)

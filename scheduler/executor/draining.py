@@ -17,7 +17,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, Rows
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.events import Drain, SetAccepting
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind
 from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
@@ -25,7 +25,7 @@ from scheduler.model.report import NO_REASON, REASON_CHARS_MAX
 from scheduler.model.task import Allocation, AllocationId
 
 DRAIN_KEY = "accepting"
-HOMES_TOLD_MAX = 3
+HOMES_LISTED_MAX = 3
 
 
 class DrainRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -45,7 +45,7 @@ class DrainState(NodePart):
         self._deadline_unix_s: float | None = None
         self._clock = WallClock()
         self._evictions = self._retransmitter("evictions", self._send_pending)
-        self._reporter.stays = self._stays
+        self._reporter.drain_blockers = self._describe_blockers
         self._timers.handle(drain=self.on_timer)
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
@@ -53,28 +53,28 @@ class DrainState(NodePart):
         raw = rows.get(META, {}).get(DRAIN_KEY)
         if raw is not None:
             row = msgspec.msgpack.decode(raw, type=DrainRecord)
-            self._reporter.closed_for = row.closed_for if row.closed_for != NO_REASON else NO_REASON
+            self._reporter.cordon_reason = row.closed_for if row.closed_for != NO_REASON else NO_REASON
             self._set(fx, row.accepting, row.draining, row.deadline_unix_s)
 
     def on_accepting(self, fx: Effects, event: SetAccepting) -> None:
         """Cordon or uncordon; either ends a drain that has not come to its end."""
-        self._reporter.closed_for = NO_REASON if event.accepting else _reason(event)
+        self._reporter.cordon_reason = NO_REASON if event.accepting else _reason(event)
         self._set(fx, event.accepting, False, None)
         self._write(fx)
         kind = NoticeKind.NODE_UNCORDONED if event.accepting else NoticeKind.NODE_CORDONED
         text = "accepting tasks again" if event.accepting else "cordoned: not accepting new tasks"
-        fx.tell(Notice(kind, text, node=self._me, by=event.by))
+        fx.notify(Notice(kind, text, node=self._me, by=event.by))
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
         """Take nothing new, and send away what is here: services now, batch tasks at the deadline."""
         self._clock.sync(fx.now, event.unix_s)
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
-        self._reporter.closed_for = _reason(event)
+        self._reporter.cordon_reason = _reason(event)
         self._set(fx, False, True, deadline)
         self._write(fx)
         when = "may finish" if event.deadline_s is None else f"have {event.deadline_s:g} s to finish"
         text = f"drained: services move to other nodes, batch tasks {when}"
-        fx.tell(Notice(NoticeKind.NODE_DRAINED, text, node=self._me, by=event.by))
+        fx.notify(Notice(NoticeKind.NODE_DRAINED, text, node=self._me, by=event.by))
 
     def on_timer(self, fx: Effects) -> None:
         """The deadline is over: batch tasks too are to go."""
@@ -82,7 +82,7 @@ class DrainState(NodePart):
             if local.live:
                 self._evictions.send(local.allocation.home, id_)
 
-    def adopted(self, fx: Effects, allocation: Allocation) -> None:
+    def on_adopted(self, fx: Effects, allocation: Allocation) -> None:
         """A task has come out of a range, perhaps after the deadline."""
         if self._deadline_unix_s is not None and self._clock.unix_s(fx.now) >= self._deadline_unix_s:
             self._evictions.send(allocation.home, allocation.id)
@@ -93,31 +93,31 @@ class DrainState(NodePart):
 
     def on_up(self, home: str) -> None:
         self._evictions.resend_all(home)
-        self.on_home_away()
+        self.on_home_unreachable()
 
-    def on_home_away(self) -> None:
+    def on_home_unreachable(self) -> None:
         """A home came or went: publish which tasks stay here because of it."""
         if self._reporter.draining:
             self._reporter.refresh()
 
-    def _stays(self) -> str:
+    def _describe_blockers(self) -> str:
         """Say which tasks can't leave a draining node yet, because their homes, which would move them, are away."""
         if not self._reporter.draining:
             return ""
-        asked = (id_ for id_, local in self._allocations.items() if local.live)
+        live_ids = (id_ for id_, local in self._allocations.items() if local.live)
         homes = Counter(
-            home for id_ in asked if self._evictions.is_pending(home := self._allocations[id_].allocation.home, id_)
+            home for id_ in live_ids if self._evictions.is_pending(home := self._allocations[id_].allocation.home, id_)
         )
-        away = {home: count for home, count in homes.items() if not self._view.alive(home)}
-        if not away:
+        unreachable = {home: count for home, count in homes.items() if not self._view.alive(home)}
+        if not unreachable:
             return ""
-        count, names = sum(away.values()), sorted(away)
-        told = first_of(names, HOMES_TOLD_MAX)
-        whose = (
+        count, names = sum(unreachable.values()), sorted(unreachable)
+        home_list = abbreviate_list(names, HOMES_LISTED_MAX)
+        cause = (
             f"{'its home node is' if count == 1 else 'their home nodes are' if len(names) > 1 else 'their home node is'} "
             "unreachable"
         )
-        return f"{count} task{'s' * (count != 1)} cannot be moved: {whose}: {told}"
+        return f"{count} task{'s' * (count != 1)} cannot be moved: {cause}: {home_list}"
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)
@@ -137,7 +137,7 @@ class DrainState(NodePart):
 
     def _write(self, fx: Effects) -> None:
         reporter = self._reporter
-        row = DrainRecord(reporter.accepting, reporter.draining, self._deadline_unix_s, reporter.closed_for)
+        row = DrainRecord(reporter.accepting, reporter.draining, self._deadline_unix_s, reporter.cordon_reason)
         fx.put(META, DRAIN_KEY, msgspec.msgpack.encode(row))
 
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:

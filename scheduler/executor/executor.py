@@ -28,17 +28,17 @@ from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.executor.learning import UsageLearning, permission_of
 from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
-from scheduler.executor.orphans import BEGAN_ANEW, Orphans
+from scheduler.executor.orphans import ORPHANED_REASON, Orphans
 from scheduler.executor.part import NodeShared
 from scheduler.executor.preemption import NodePreemption
 from scheduler.executor.reporting import NodeReporter
 from scheduler.executor.sleeping_sites import SleepingSites
-from scheduler.executor.task_health import restarts
+from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
 from scheduler.executor.updates import ContainerUpdates
 from scheduler.model.actions import RemoveContainer, StartContainer, StopContainer
 from scheduler.model.condition import NO_CONDITION, HealthState
-from scheduler.model.config import ENDED_KEEP_S, SETTLE_S, expected_run_s
+from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
 from scheduler.model.events import (
     ContainerCondition,
     ContainerEnded,
@@ -46,9 +46,9 @@ from scheduler.model.events import (
     ContainerStarted,
     ContainerThawed,
     ContainerUpdated,
-    EndOrphans,
     MemoryMeasured,
     ResourcesMeasured,
+    StopOrphans,
 )
 from scheduler.model.messages import (
     BATCH_MAX,
@@ -66,37 +66,37 @@ from scheduler.model.messages import (
     Started,
     Stop,
 )
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.resources import WHOLE_NODE
 from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 STOP_S = 1.0
 """How long the end of a container takes beyond its grace, for planning."""
-ORPHAN_ENDS_S = 60.0
+ORPHAN_CLEANUP_S = 60.0
 """How long after its stop the remains of an unclaimed task are removed."""
 UNCLAIMED_S = 10.0
 """How long to wait for the timelines of a home that has just ordered a task: they may arrive later than its order."""
 
 
 @dataclass(slots=True)
-class _Home:
+class _HomeAllocations:
     """What this node holds of one home."""
 
     live: dict[AllocationId, None] = field(default_factory=dict)
     next_sent: int = 0
 
 
-class Executor(Part):
+class Executor(Component):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._allocations: dict[AllocationId, LocalAllocation] = {}
         self._current: dict[tuple[int, int], AllocationId] = {}
-        self._homes: dict[str, _Home] = {}
-        self._ends = self._retransmitter("ends", self._send_ends)
-        self._homes_to_tell: dict[str, None] = {}
+        self._homes: dict[str, _HomeAllocations] = {}
+        self._results = self._retransmitter("ends", self._send_results)
+        self._homes_to_notify: dict[str, None] = {}
         """Those of tasks that ended: one report for all of an event goes before their ends."""
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(shared.config)))
         self.learning = UsageLearning(shared, self.capacity)
@@ -111,12 +111,12 @@ class Executor(Part):
         self.updates, self.drain_state = ContainerUpdates(node), DrainState(node)
         self.freezer = PreemptionFreezer(node, self.updates.is_updating)
         self.preemption = NodePreemption(node, self.freezer)
-        self.sleeping_sites = SleepingSites(node, self._send_away)
-        self.memory_guard = MemoryGuard(node, self.freezer, self._send_away, self.sleeping_sites)
-        self.cpu_guard = CpuGuard(node, self.freezer, self._send_away)
-        self.disk_guard = DiskGuard(node, self._cut_short)
-        self.freezer.short = lambda: self.capacity.overcommit.halted
-        self.reporter.before_sending = self.freezer.give_back_cpu
+        self.sleeping_sites = SleepingSites(node, self._evict)
+        self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
+        self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
+        self.disk_guard = DiskGuard(node, self._force_stop)
+        self.freezer.is_under_pressure = lambda: self.capacity.overcommit.halted
+        self.reporter.before_sending = self.freezer.return_cpu
         self.reporter.cpu_owed = self.freezer.cpu_owed
         self.leases = LeaseHolder(shared)
         self.instances = InstanceAnnouncer(shared, self._allocations)
@@ -139,19 +139,19 @@ class Executor(Part):
                 record.allocation,
                 unhealthy=record.unhealthy,
                 frozen_for=record.frozen_for,
-                stood=record.stood,
-                sent_away=record.sent_away,
+                freeze_totals=record.stood,
+                eviction_reason=record.sent_away,
                 result=record.result,
             )
             if record.result is None:
-                self._count_in(fx, local)
-                self.memory_guard.restored(local)
+                self._track(fx, local)
+                self.memory_guard.on_restored(local)
             else:
                 # Kept from now on: a wall clock that was wrong once must not make a result look old.
-                self._keep_end(fx, record.allocation)
+                self._retain_result(fx, record.allocation)
             self._allocations[record.allocation.id] = local
             if record.result is None:
-                self.instances.restored(local)
+                self.instances.on_restored(local)
                 if record.allocation.single:
                     self.leases.acquire(fx, record.allocation)
         for home in self._homes:
@@ -164,29 +164,29 @@ class Executor(Part):
         """
         old = self.reporter.measured
         self.reporter.measure(fx.now, event)
-        over = self.learning.on_measured(fx, event)
-        if over is not None and self._config.learn_cpu:
-            self.cpu_guard.on_sample(fx, event.tasks or (), over=over)
-        self._halt()
-        if event.trouble and (old is None or not old.trouble):
-            fx.tell(Notice(NoticeKind.NODE_UNFIT, phrase(event.trouble), node=self._me))
-        elif old is not None and old.trouble and not event.trouble:
-            fx.tell(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
+        overloaded = self.learning.on_measured(fx, event)
+        if overloaded is not None and self._config.learn_cpu:
+            self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)
+        self._update_overcommit_halt()
+        if event.fault and (old is None or not old.fault):
+            fx.notify(Notice(NoticeKind.NODE_UNFIT, format_notice_text(event.fault), node=self._me))
+        elif old is not None and old.fault and not event.fault:
+            fx.notify(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
         self.memory_guard.on_measured(fx, event)
-        self._halt()
+        self._update_overcommit_halt()
 
     # --- messages from homes
 
-    def on_admit(self, fx: Effects, home: str, order: Admit) -> None:
+    def on_admit(self, fx: Effects, home: str, request: Admit) -> None:
         """Admit or refuse each task of the order; the answer travels with a fresh report."""
-        self.freezer.give_back_cpu(fx)  # an earlier item of the same message may have ended a hold
+        self.freezer.return_cpu(fx)  # an earlier item of the same message may have ended a hold
         admitted: list[tuple[int, int]] = []
         refused: dict[Refusal, list[tuple[int, int]]] = {}
-        for index, attempt in order.tasks:
-            id_ = AllocationId(order.job, index, attempt)
-            refusal = self._decide(fx, home, order, id_)
+        for index, attempt in request.tasks:
+            id_ = AllocationId(request.job, index, attempt)
+            refusal = self._decide(fx, home, request, id_)
             if refusal is None:
                 admitted.append((index, attempt))
             else:
@@ -195,25 +195,25 @@ class Executor(Part):
         fx.count(Count.ADMISSION, len(admitted))
         fx.count(Count.REFUSAL, sum(map(len, refused.values())))
         if admitted:
-            fx.send(home, (Reserved if order.reserve_s else Admitted)(order.job, tuple(admitted)))
+            fx.send(home, (Reserved if request.reserve_s else Admitted)(request.job, tuple(admitted)))
         for (cause, need, free), tasks in refused.items():
-            fx.send(home, Refused(order.job, tuple(tasks), cause, need, free))
-        self._send_order_answered(fx, order)
+            fx.send(home, Refused(request.job, tuple(tasks), cause, need, free))
+        self._acknowledge_placement(fx, request)
 
-    def on_stop(self, fx: Effects, home: str, order: Stop) -> None:
+    def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
         """Stop an attempt of this home; one that is not here will never start either."""
-        local = self._allocations.get(order.id)
+        local = self._allocations.get(request.id)
         if local is None:
-            if self.gang_reservations.release(home, order.id):
+            if self.gang_reservations.release(home, request.id):
                 self._send_report(fx, home)
-            self.admission.raise_fence(order.id)
-            fx.send(home, Gone((order.id,)))
-        elif not self._is_of(home, local):
+            self.admission.raise_fence(request.id)
+            fx.send(home, Gone((request.id,)))
+        elif not self._belongs_to(home, local):
             return
         elif local.result is not None:
-            self._ends.send(home, order.id)
+            self._results.send(home, request.id)
         else:
-            self._stop(fx, local, order.why)
+            self._stop(fx, local, request.reason)
 
     def on_reconcile(self, fx: Effects, home: str, expected: Reconcile) -> None:
         gone = []
@@ -222,8 +222,8 @@ class Executor(Part):
             if local is None:
                 self.admission.raise_fence(id_)
                 gone.append(id_)
-            elif local.result is not None and self._is_of(home, local):
-                self._ends.send(home, id_)
+            elif local.result is not None and self._belongs_to(home, local):
+                self._results.send(home, id_)
         if gone:
             fx.send(home, Gone(tuple(gone)))
 
@@ -231,7 +231,7 @@ class Executor(Part):
         """Forget what the home has in its ledger."""
         for id_ in ack.ids:
             local = self._allocations.get(id_)
-            if local is not None and local.result is not None and self._is_of(home, local):
+            if local is not None and local.result is not None and self._belongs_to(home, local):
                 self._forget(fx, local)
 
     # --- events of containers
@@ -244,15 +244,15 @@ class Executor(Part):
             return
         if not local.running:
             local.running = True
-            self.preemption.started(fx.now, event.id)
+            self.preemption.on_started(fx.now, event.id)
             self.capacity.set_end(event.id, fx.now + expected_run_s(local.allocation.spec, self._config))
-        local.reach, local.started_unix_s = event.reach, event.started_unix_s
-        self.instances.changed(local)
-        self.freezer.started(fx, local)
-        fx.send(local.allocation.home, Started(event.id, event.reach, event.started_unix_s))
-        self.memory_guard.started(fx, local)
-        if local.sent_away:
-            self._send_away(fx, local, local.sent_away, 0.0)
+        local.endpoint, local.started_unix_s = event.endpoint, event.started_unix_s
+        self.instances.on_changed(local)
+        self.freezer.on_started(fx, local)
+        fx.send(local.allocation.home, Started(event.id, event.endpoint, event.started_unix_s))
+        self.memory_guard.on_started(fx, local)
+        if local.eviction_reason:
+            self._evict(fx, local, local.eviction_reason, 0.0)
         elif local.unhealthy:
             self._stop(fx, local, local.unhealthy)
 
@@ -263,20 +263,24 @@ class Executor(Part):
             return
         local.condition = event.condition
         self.sleeping_sites.on_condition(local)
-        self.instances.changed(local)
+        self.instances.on_changed(local)
         self._send_condition(fx, local)
-        unwell = event.condition.health is HealthState.UNHEALTHY
-        if unwell and restarts(local.allocation.spec, of_image=event.condition.of_image) and not local.stopping:
+        is_unhealthy = event.condition.health is HealthState.UNHEALTHY
+        if (
+            is_unhealthy
+            and restarts_when_unhealthy(local.allocation.spec, of_image=event.condition.uses_image_check)
+            and not local.stopping
+        ):
             local.unhealthy = event.condition.why or "health checks failed"
             local.write(fx)
             self._stop(fx, local, f"unhealthy: {local.unhealthy}")
 
     def on_wake(self, fx: Effects, id_: AllocationId) -> bool:
         """A site's container is about to go on; False: there is no room. It was frozen with what it might have then."""
-        goes_on = self.sleeping_sites.wake(fx, id_)
-        if goes_on and id_ in self._allocations:
-            self.memory_guard.started(fx, self._allocations[id_])
-        return goes_on
+        can_resume = self.sleeping_sites.wake(fx, id_)
+        if can_resume and id_ in self._allocations:
+            self.memory_guard.on_started(fx, self._allocations[id_])
+        return can_resume
 
     def on_freeze_change(self, fx: Effects, event: ContainerFrozen | ContainerThawed) -> None:
         freezer = self.freezer
@@ -293,30 +297,30 @@ class Executor(Part):
         if local.result is None:
             self.updates.allocation_ended(fx, local, event.result)
             self._timers.cancel(("instance_stop", event.id))
-            self._count_out(local)
+            self._untrack(local)
             self.freezer.allocation_ended(fx, local)
             local.result = event.result
-            if local.unhealthy or local.stopping or local.stood:
-                causes = {"unhealthy": local.unhealthy, "stopped": local.stopping, "stood": local.stood}
+            if local.unhealthy or local.stopping or local.freeze_totals:
+                causes = {"unhealthy": local.unhealthy, "stopped": local.stopping, "stood": local.freeze_totals}
                 local.result = replace(event.result, **causes)
             if local.allocation.spec.request.get(WHOLE_NODE):
-                has = self.capacity.allocatable
-                local.result = replace(local.result, whole_node=(has.cpu_milli, has.memory_bytes))
-            local.result = self.memory_guard.judged(local, local.result)
+                allocatable = self.capacity.allocatable
+                local.result = replace(local.result, whole_node=(allocatable.cpu_milli, allocatable.memory_bytes))
+            local.result = self.memory_guard.annotate_result(local, local.result)
             fx.count(Count.ATTEMPT_ENDED)
             fx.count(Count.ATTEMPT_FAILED, int(local.result.failed))
             self.sleeping_sites.allocation_ended(event.id)
             self.memory_guard.allocation_ended(event.id)
             self.cpu_guard.allocation_ended(event.id)
-            local.running, local.unhealthy, local.sent_away = False, "", ""
-            self.instances.changed(local)
+            local.running, local.unhealthy, local.eviction_reason = False, "", ""
+            self.instances.on_changed(local)
             self._withdraw_requests(local.allocation)
             # Every user can read a node's report, so it must not name one user's volume.
             if event.result.unfit and not (event.result.error or "").startswith(VOLUME_UNAVAILABLE):
-                self.reporter.lacked(fx, event.result.describe())
+                self.reporter.record_shortage(fx, event.result.describe())
             local.write(fx)
-            self._keep_end(fx, local.allocation)
-            self._homes_to_tell[local.allocation.home] = None
+            self._retain_result(fx, local.allocation)
+            self._homes_to_notify[local.allocation.home] = None
             gang = local.allocation.spec.gang
             if gang is not None and gang.size > 1:
                 member = GangMemberEnded(event.id.job, event.id.index, gang.size)
@@ -326,27 +330,27 @@ class Executor(Part):
         self.updates.on_container_updated(fx, event)
         local = self._allocations.get(event.id)
         if local is not None and local.running and local.live:
-            self.memory_guard.updated(fx, local)
+            self.memory_guard.on_updated(fx, local)
 
     # --- members and timers
 
     def on_timelines(self, fx: Effects, home: str) -> None:
         """A home says which timelines it knows. Allocations of other timelines are kept as orphans."""
-        lost, regained = self.orphans.review(fx, home)
+        lost, regained = self.orphans.reconcile(fx, home)
         for id_ in lost:
-            self._ends.acknowledge(home, id_)
+            self._results.acknowledge(home, id_)
             if home in self._homes:
                 self._homes[home].live.pop(id_, None)
         for id_ in regained:
             if self._allocations[id_].result is None:
-                self._homes.setdefault(home, _Home()).live[id_] = None
+                self._homes.setdefault(home, _HomeAllocations()).live[id_] = None
             else:
-                self._ends.send(home, id_)
+                self._results.send(home, id_)
         if lost or regained:
             self.reporter.refresh()
             self._timers.set(("allocation_status", home), fx.now)
 
-    def on_end_orphans(self, fx: Effects, event: EndOrphans) -> int:
+    def on_stop_orphans(self, fx: Effects, event: StopOrphans) -> int:
         """Somebody knows that nobody will claim these tasks."""
         ids = self.orphans.running(event.job)
         for id_ in ids:
@@ -357,8 +361,8 @@ class Executor(Part):
         """A task was not claimed for long enough: end it, and remove its remains later."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
-            self._stop(fx, local, f"{local.allocation.home} {BEGAN_ANEW}")
-            self._timers.set(("orphan", id_), fx.now + ORPHAN_ENDS_S)
+            self._stop(fx, local, f"{local.allocation.home} {ORPHANED_REASON}")
+            self._timers.set(("orphan", id_), fx.now + ORPHAN_CLEANUP_S)
         elif local is not None:
             self._forget(fx, local)
 
@@ -366,17 +370,17 @@ class Executor(Part):
         """A node is back: send it its ends and the status of its allocations here."""
         self.leases.on_up(fx, name)
         self.drain_state.on_up(name)
-        self._ends.resend_all(name)
+        self._results.resend_all(name)
         self.ranges.on_up(name)
         self.reporter.leader_updates.on_up(name)
         if name in self._homes:
             self._timers.set(("allocation_status", name), fx.now)
 
-    def on_home_away(self, fx: Effects, name: str) -> None:
+    def on_home_unreachable(self, fx: Effects, name: str) -> None:
         """A home is out of reach: nothing is held for its jobs, and it can't be asked for others' sake."""
-        self.holds.on_home_away(name)
-        self.drain_state.on_home_away()
-        self.preemption.on_home_away(fx, name)
+        self.holds.on_home_unreachable(name)
+        self.drain_state.on_home_unreachable()
+        self.preemption.on_home_unreachable(fx, name)
 
     def on_forgotten(self, name: str) -> None:
         """A home is gone for good. Ended allocations are still kept for a while, in case it returns."""
@@ -395,11 +399,11 @@ class Executor(Part):
         if local is not None and local.result is None:
             fx.act(StopContainer(id_, self.freezer.grace_s(local), "the service no longer needs this instance"))
 
-    def stop_instances(self, fx: Effects, service: str, why: str, chosen: Callable[[Allocation], bool]) -> None:
+    def stop_instances(self, fx: Effects, service: str, reason: str, should_stop: Callable[[Allocation], bool]) -> None:
         for id_ in self.instances.of_service(service):
             local = self._allocations[id_]
-            if local.live and chosen(local.allocation):
-                self._stop(fx, local, why)
+            if local.live and should_stop(local.allocation):
+                self._stop(fx, local, reason)
 
     def on_lease_requests_timer(self, fx: Effects) -> None:
         """Ask for leases again, and give up what never got one."""
@@ -427,67 +431,70 @@ class Executor(Part):
             conditions = tuple(self.freezer.condition(each) for each in allocations)
             if all(each == NO_CONDITION for each in conditions):
                 conditions = ()
-            running, reaches = tuple(each.running for each in allocations), tuple(each.reach for each in allocations)
+            running, endpoints = (
+                tuple(each.running for each in allocations),
+                tuple(each.endpoint for each in allocations),
+            )
             started_unix_s = tuple(each.started_unix_s for each in allocations) if any(running) else ()
-            fx.send(home, AllocationStatus(tuple(batch), running, reaches, conditions, started_unix_s))
+            fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
         more = state.next_sent < len(ids)
         pause_s = self._config.holding_interval_s
         self._timers.set(("allocation_status", home), fx.now + (pause_s / 100 if more else pause_s))
 
     def flush(self, fx: Effects) -> None:
-        self.freezer.give_back_cpu(fx)
+        self.freezer.return_cpu(fx)
         self.instances.flush(fx)
-        for home in self._homes_to_tell:
+        for home in self._homes_to_notify:
             self._send_report(fx, home)
-        self._homes_to_tell.clear()
+        self._homes_to_notify.clear()
         self.ranges.flush(fx)
-        self._ends.flush(fx)
+        self._results.flush(fx)
         self.drain_state.flush(fx)
         self.preemption.flush(fx)
         self.reporter.flush(fx)
 
     # --- inside
 
-    def _decide(self, fx: Effects, home: str, order: Admit, id_: AllocationId) -> Refusal | None:
+    def _decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
         """Start an attempt, or reserve capacity for it, if it may; else return why not."""
         local = self._allocations.get(id_)
         if local is not None:
-            return None if _is_ordered(local.allocation, home, order) else ("held for another job", 0, 0)
-        refusal = self.admission.decide(fx, home, order, id_)
+            return None if _matches_request(local.allocation, home, request) else ("held for another job", 0, 0)
+        refusal = self.admission.decide(fx, home, request, id_)
         older = self._current.get((id_.job, id_.index))
         if (
             older is not None
             and older.attempt < id_.attempt
-            and _is_ordered(self._allocations[older].allocation, home, order)
+            and _matches_request(self._allocations[older].allocation, home, request)
         ):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
         if refusal is None:
-            self.holds.started(id_.job, id_.attempt)
-            if order.reserve_s:
-                end_s = fx.now + expected_run_s(order.spec, self._config)
-                claim = claim_of(order.owner, order.spec)
-                self.gang_reservations.reserve(fx, home, id_, claim, end_s, order.reserve_s)
+            self.holds.on_started(id_.job, id_.attempt)
+            if request.reserve_s:
+                end_s = fx.now + expected_run_s(request.spec, self._config)
+                claim = claim_of(request.owner, request.spec)
+                self.gang_reservations.reserve(fx, home, id_, claim, end_s, request.reserve_s)
                 return None
         self.admission.raise_fence(id_)
         if refusal is None:
-            allocation = Allocation(id_, home, order.owner, order.spec, order.gang_nodes, order.timeline)
+            allocation = Allocation(id_, home, request.owner, request.spec, request.gang_nodes, request.timeline)
             self._admit(fx, LocalAllocation(allocation))
         return refusal
 
-    def _is_of(self, home: str, local: LocalAllocation) -> bool:
+    def _belongs_to(self, home: str, local: LocalAllocation) -> bool:
         """Whether it is this home's, and of a job that the home's ledger knows."""
         return local.allocation.home == home and local.allocation.id not in self.orphans
 
     def _admit(self, fx: Effects, local: LocalAllocation) -> None:
         local.write(fx)
         self._allocations[local.allocation.id] = local
-        self._count_in(fx, local)
-        self.sleeping_sites.leave_addresses(fx)
-        self.instances.changed(local)
+        self._track(fx, local)
+        self.sleeping_sites.reclaim_addresses(fx)
+        self.instances.on_changed(local)
         self._timers.set_if_unset(
             ("allocation_status", local.allocation.home), fx.now + self._config.holding_interval_s
         )
-        if not self.orphans.claimed(local.allocation):
+        if not self.orphans.is_claimed(local.allocation):
             self._timers.set_if_unset(("unclaimed", local.allocation.home), fx.now + UNCLAIMED_S)
         if local.allocation.single:
             self.leases.acquire(fx, local.allocation)
@@ -499,21 +506,21 @@ class Executor(Part):
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
             self._admit(fx, LocalAllocation(allocation))
-            self.drain_state.adopted(fx, allocation)
+            self.drain_state.on_adopted(fx, allocation)
 
     def _send_condition(self, fx: Effects, local: LocalAllocation) -> None:
         fx.send(local.allocation.home, ConditionChanged(local.allocation.id, self.freezer.condition(local)))
 
-    def _count_in(self, fx: Effects, local: LocalAllocation) -> None:
+    def _track(self, fx: Effects, local: LocalAllocation) -> None:
         """Count a live allocation in; by the estimate it ends when it has run that long from now on."""
         id_, spec = local.allocation.id, local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
         self.capacity.reserve(id_, claim, fx.now + expected_run_s(spec, self._config))
         self.reporter.running_tags.add(id_, spec)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
-        self._homes.setdefault(local.allocation.home, _Home()).live[id_] = None
+        self._homes.setdefault(local.allocation.home, _HomeAllocations()).live[id_] = None
 
-    def _count_out(self, local: LocalAllocation) -> None:
+    def _untrack(self, local: LocalAllocation) -> None:
         id_ = local.allocation.id
         self.capacity.release(id_)
         self.reporter.running_tags.drop(id_)
@@ -527,13 +534,15 @@ class Executor(Part):
         self.reporter.send_to(fx, home)
         self.reporter.push()
 
-    def _send_order_answered(self, fx: Effects, order: Admit) -> None:
+    def _acknowledge_placement(self, fx: Effects, request: Admit) -> None:
         """Tell the leader that its order is answered, with the report that shows how."""
-        if order.epoch:
+        if request.epoch:
             self.reporter.push()
-            self.reporter.leader_updates.order_answered(fx, order.epoch, order.go, len(order.tasks))
+            self.reporter.leader_updates.acknowledge_placement(
+                fx, request.epoch, request.directive_id, len(request.tasks)
+            )
 
-    def _stop(self, fx: Effects, local: LocalAllocation, why: str) -> None:
+    def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         """Stop a live one; asking again is harmless, the agent may have crashed in between."""
         id_, linger_s = local.allocation.id, self.instances.linger_s(local)
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
@@ -542,31 +551,31 @@ class Executor(Part):
         grace_s = self.freezer.grace_s(local)
         if linger_s:
             self._timers.set(("instance_stop", id_), fx.now + linger_s)
-            self.instances.changed(local)
+            self.instances.on_changed(local)
         elif not lingers:
-            fx.act(StopContainer(id_, grace_s, why))
+            fx.act(StopContainer(id_, grace_s, reason))
         if not lingers:
             self.capacity.limit_end(id_, fx.now + linger_s + grace_s + STOP_S)
 
-    def _send_away(self, fx: Effects, local: LocalAllocation, why: str, grace_s: float) -> None:
+    def _evict(self, fx: Effects, local: LocalAllocation, reason: str, grace_s: float) -> None:
         """End a task that this node has too little capacity for, within a time. Its home decides where it goes."""
-        local.sent_away = why
-        self._cut_short(fx, local, why, grace_s)
+        local.eviction_reason = reason
+        self._force_stop(fx, local, reason, grace_s)
 
-    def _cut_short(self, fx: Effects, local: LocalAllocation, why: str, grace_s: float) -> None:
+    def _force_stop(self, fx: Effects, local: LocalAllocation, reason: str, grace_s: float) -> None:
         """End a task within a time, whatever grace it asked for."""
         local.stopping = True
         local.write(fx)
         self._withdraw_requests(local.allocation)
         grace_s = min(grace_s, self.freezer.grace_s(local))
-        fx.act(StopContainer(local.allocation.id, grace_s, why))
+        fx.act(StopContainer(local.allocation.id, grace_s, reason))
         self.capacity.limit_end(local.allocation.id, fx.now + grace_s + STOP_S)
 
-    def _halt(self) -> None:
+    def _update_overcommit_halt(self) -> None:
         """While anything is short, nothing more is promised than is committed, where that is learnt."""
-        short = self.memory_guard.short or self.cpu_guard.short
-        if short != self.capacity.overcommit.halted:
-            self.capacity.overcommit.halted = short
+        under_pressure = self.memory_guard.under_pressure or self.cpu_guard.under_pressure
+        if under_pressure != self.capacity.overcommit.halted:
+            self.capacity.overcommit.halted = under_pressure
             self.reporter.refresh()
 
     def _withdraw_requests(self, allocation: Allocation) -> None:
@@ -575,36 +584,36 @@ class Executor(Part):
         self.drain_state.allocation_ended(allocation.home, allocation.id)
         self.preemption.allocation_ended(allocation.home, allocation.id)
 
-    def _keep_end(self, fx: Effects, allocation: Allocation) -> None:
+    def _retain_result(self, fx: Effects, allocation: Allocation) -> None:
         self.admission.raise_fence(allocation.id)
         if allocation.id not in self.orphans:
-            self._ends.send(allocation.home, allocation.id)
-        self._timers.set(("result_expiry", allocation.id), fx.now + ENDED_KEEP_S)
+            self._results.send(allocation.home, allocation.id)
+        self._timers.set(("result_expiry", allocation.id), fx.now + RESULT_RETENTION_S)
 
     def _forget(self, fx: Effects, local: LocalAllocation) -> None:
         id_ = local.allocation.id
         self.orphans.forget(id_)
         del self._allocations[id_]
         self._timers.cancel(("result_expiry", id_))
-        self._ends.acknowledge(local.allocation.home, id_)
+        self._results.acknowledge(local.allocation.home, id_)
         delete_allocation(fx, id_)
         fx.act(RemoveContainer(id_))
 
-    def _send_ends(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
+    def _send_results(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
         for id_ in ids:
             local = self._allocations.get(id_)
             if local is not None and local.result is not None:
                 fx.send(home, Ended(id_, local.result))
 
 
-def _is_ordered(allocation: Allocation, home: str, order: Admit) -> bool:
+def _matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
     """Whether an allocation belongs to the job that a home asks for. Two ledgers may have given out the same id.
 
     Limits are not compared, because they may have been changed meanwhile.
     """
-    spec, asked = allocation.spec, order.spec
+    spec, requested = allocation.spec, request.spec
     same = (allocation.owner, spec.name, spec.argv, spec.image_digest) == (
-        order.owner, asked.name, asked.argv, asked.image_digest,
+        request.owner, requested.name, requested.argv, requested.image_digest,
     )  # fmt: skip
-    unsaid = not allocation.timeline or not order.timeline
-    return allocation.home == home and same and (unsaid or allocation.timeline == order.timeline)
+    timeline_unknown = not allocation.timeline or not request.timeline
+    return allocation.home == home and same and (timeline_unknown or allocation.timeline == request.timeline)

@@ -31,15 +31,15 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.executor.reporting import CpuOwed
 from scheduler.model.actions import FreezeContainer, ThawContainer
-from scheduler.model.condition import OWN_NEED, Condition, FreezeTotals, FrozenFor
+from scheduler.model.condition import NODE_PRESSURE, Condition, FreezeTotals, FrozenFor
 from scheduler.model.events import ContainerFrozen, ContainerThawed
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.messages import Preempt, PreemptAnswer
+from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.resources import WHOLE_NODE, Resources
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import FREEZE, LIMITS
 
-AGAIN_S = 30.0
+REFREEZE_S = 30.0
 """How long a task stays frozen that was frozen for the node's own need before the agent restarted."""
 
 
@@ -58,14 +58,14 @@ class _FrozenTask:
 
     local: LocalAllocation
     stage: FreezeStage = FreezeStage.REQUESTED
-    left_s: float = inf
-    asked: tuple[str, Preempt] | None = None
+    remaining_s: float = inf
+    request: tuple[str, Preempt] | None = None
     until_s: float = 0.0
 
     @property
-    def lends(self) -> bool:
+    def lends_cpu(self) -> bool:
         """Whether its CPU is lent to other tasks."""
-        return self.local.frozen_for is None or self.local.frozen_for.job != OWN_NEED
+        return self.local.frozen_for is None or self.local.frozen_for.job != NODE_PRESSURE
 
 
 class PreemptionFreezer(NodePart):
@@ -76,11 +76,11 @@ class PreemptionFreezer(NodePart):
         self._is_updating = is_updating
         self._frozen: dict[AllocationId, _FrozenTask] = {}
         self._unfreezable: set[AllocationId] = set()
-        self.short: Callable[[], bool] = lambda: False
+        self.is_under_pressure: Callable[[], bool] = lambda: False
         """Whether this node is overcommitted at the moment: tasks that it froze for itself then stay frozen."""
-        self.thawed: Callable[[float, AllocationId], None] = lambda _now, _id: None
+        self.thaw_callback: Callable[[float, AllocationId], None] = lambda _now, _id: None
         """Told of each that goes on."""
-        self._timers.handle(thaw=self.give_back_cpu)
+        self._timers.handle(thaw=self.return_cpu)
 
     # --- what others ask
 
@@ -101,36 +101,40 @@ class PreemptionFreezer(NodePart):
         """Return the tasks below a tier that are frozen or soon will be, whose reserved CPU could be used."""
         return [
             id_
-            for id_, each in self._frozen.items()
-            if each.stage is not FreezeStage.THAWING and each.lends and each.local.live and self._tier(each) < tier
+            for id_, task in self._frozen.items()
+            if task.stage is not FreezeStage.THAWING and task.lends_cpu and task.local.live and self._tier(task) < tier
         ]
 
     def cpu_owed(self) -> list[CpuOwed]:
         """Return the frozen ones that wait for CPU, the next to go on first."""
         owed = []
-        for each in sorted(self._all_frozen(), key=self._order):
-            request = each.local.allocation.spec.request
-            missing = request.cpu_milli - self._capacity.reserved(each.local.allocation.id).cpu_milli
-            owed.append(CpuOwed(missing, each.left_s, request))
-        return [each for each in owed if each.cpu_milli]
+        for task in sorted(self._all_frozen(), key=self._thaw_order):
+            request = task.local.allocation.spec.request
+            missing = request.cpu_milli - self._capacity.reserved(task.local.allocation.id).cpu_milli
+            owed.append(CpuOwed(missing, task.remaining_s, request))
+        return [task for task in owed if task.cpu_milli]
 
     def tiers(self) -> set[int]:
         """Return the tiers of frozen tasks that have some of their CPU back, which a higher tier could take."""
-        return {self._tier(each) for id_, each in self._frozen.items() if self._has_cpu(id_, each)}
+        return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
     def grace_s(self, local: LocalAllocation) -> float:
         """Return the grace for its end. A task thaws to end, and would then use CPU that is lent to another one."""
-        each = self._frozen.get(local.allocation.id)
-        lent = local.frozen_for is not None and (each is None or each.stage is not FreezeStage.THAWING)
+        task = self._frozen.get(local.allocation.id)
+        lent = local.frozen_for is not None and (task is None or task.stage is not FreezeStage.THAWING)
         return 0.0 if lent else local.allocation.spec.stop_grace_s
 
     def condition(self, local: LocalAllocation) -> Condition:
         """Return a task's condition, with the job that it is frozen for, and how often it was frozen."""
-        condition = replace(local.condition, stood=local.stood) if local.stood is not None else local.condition
-        each = self._frozen.get(local.allocation.id)
-        if each is None:
+        condition = (
+            replace(local.condition, freeze_totals=local.freeze_totals)
+            if local.freeze_totals is not None
+            else local.condition
+        )
+        task = self._frozen.get(local.allocation.id)
+        if task is None:
             return condition
-        if each.stage is FreezeStage.REQUESTED:
+        if task.stage is FreezeStage.REQUESTED:
             return replace(condition, frozen=False)  # reported once it is frozen, with the reason
         return replace(condition, frozen=True, frozen_for=local.frozen_for)
 
@@ -142,74 +146,77 @@ class PreemptionFreezer(NodePart):
             local = self._allocations[id_]
             local.frozen_for = FrozenFor(item.job, self._job_policy.wall.unix_s(fx.now))
             local.write(fx)
-            self._frozen[id_] = _FrozenTask(local, asked=(leader, item))
+            self._frozen[id_] = _FrozenTask(local, request=(leader, item))
             fx.act(FreezeContainer(id_, item.job))
 
-    def freeze_lowest(self, fx: Effects, wants: Mapping[AllocationId, float], most_s: float) -> bool:
+    def freeze_lowest(self, fx: Effects, demand: Mapping[AllocationId, float], max_s: float) -> bool:
         """Freeze a task of the lowest tier for this node's own need, for a limited time; return whether there is one.
 
         The one that was frozen for the shortest time so far; of equal ones the one that wants most.
         """
-        able = [local for id_ in wants if (local := self._allocations[id_]).running and self.can_freeze(local)]
+        candidates = [local for id_ in demand if (local := self._allocations[id_]).running and self.can_freeze(local)]
         tier = self._job_policy.tier
-        lowest = min((tier(local.allocation.spec) for local in able), default=0)
-        chosen = max(
-            (local for local in able if tier(local.allocation.spec) == lowest),
-            key=lambda local: (-local.stood.sum_s if local.stood is not None else 0.0, wants[local.allocation.id]),
+        lowest = min((tier(local.allocation.spec) for local in candidates), default=0)
+        victim = max(
+            (local for local in candidates if tier(local.allocation.spec) == lowest),
+            key=lambda local: (
+                -local.freeze_totals.sum_s if local.freeze_totals is not None else 0.0,
+                demand[local.allocation.id],
+            ),
             default=None,
         )
-        if chosen is None:
+        if victim is None:
             return False
-        chosen.frozen_for = FrozenFor(OWN_NEED, self._job_policy.wall.unix_s(fx.now))
-        chosen.write(fx)
-        self._frozen[chosen.allocation.id] = _FrozenTask(chosen, until_s=fx.now + most_s)
-        fx.act(FreezeContainer(chosen.allocation.id, OWN_NEED))
+        victim.frozen_for = FrozenFor(NODE_PRESSURE, self._job_policy.wall.unix_s(fx.now))
+        victim.write(fx)
+        self._frozen[victim.allocation.id] = _FrozenTask(victim, until_s=fx.now + max_s)
+        fx.act(FreezeContainer(victim.allocation.id, NODE_PRESSURE))
         return True
 
-    def started(self, fx: Effects, local: LocalAllocation) -> None:
+    def on_started(self, fx: Effects, local: LocalAllocation) -> None:
         """It runs, as far as a new agent knows: one that was to be frozen may be so, or not. Freeze it again."""
         id_ = local.allocation.id
         if local.frozen_for is not None and id_ not in self._frozen:
-            self._frozen[id_] = _FrozenTask(local, until_s=fx.now + AGAIN_S)
-            fx.act(FreezeContainer(id_, local.frozen_for.job, again=True))
+            self._frozen[id_] = _FrozenTask(local, until_s=fx.now + REFREEZE_S)
+            fx.act(FreezeContainer(id_, local.frozen_for.job, recovering=True))
 
     def on_frozen(self, fx: Effects, event: ContainerFrozen) -> LocalAllocation | None:
         """It is frozen, and its CPU is free; or it can't be, and is not tried again. Return what has changed."""
-        each = self._frozen.get(event.id)
-        if each is None or each.stage is not FreezeStage.REQUESTED:
+        task = self._frozen.get(event.id)
+        if task is None or task.stage is not FreezeStage.REQUESTED:
             return None
-        if event.why:
+        if event.reason:
             self._unfreezable.add(event.id)
-            each.local.frozen_for = None
-            self._forget(fx, each)
-            if each.asked is not None:
-                leader, item = each.asked
-                fx.send(leader, PreemptAnswer(item.epoch, item.go, item.job, False, 0.0))
+            task.local.frozen_for = None
+            self._forget(fx, task)
+            if task.request is not None:
+                leader, item = task.request
+                fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, 0.0))
             return None
-        each.stage = FreezeStage.FROZEN
+        task.stage = FreezeStage.FROZEN
         end_s = self._capacity.end_of(event.id)
-        each.left_s = max(0.0, end_s - fx.now)
+        task.remaining_s = max(0.0, end_s - fx.now)
         self._capacity.set_end(event.id, inf)
-        if each.lends:
-            self._reserve_cpu(each, 0)
-        return each.local
+        if task.lends_cpu:
+            self._reserve_cpu(task, 0)
+        return task.local
 
     def on_thawed(self, fx: Effects, event: ContainerThawed) -> LocalAllocation | None:
         """It goes on: there is nothing left to remember. Return what has changed."""
-        each = self._frozen.get(event.id)
-        if each is None or each.stage is not FreezeStage.THAWING:
+        task = self._frozen.get(event.id)
+        if task is None or task.stage is not FreezeStage.THAWING:
             return None
-        self._count(fx, each.local)
-        self._forget(fx, each)
-        self.thawed(fx.now, event.id)
-        return each.local
+        self._add_to_totals(fx, task.local)
+        self._forget(fx, task)
+        self.thaw_callback(fx.now, event.id)
+        return task.local
 
     def allocation_ended(self, fx: Effects, local: LocalAllocation) -> None:
-        self._count(fx, local)
+        self._add_to_totals(fx, local)
         self._frozen.pop(local.allocation.id, None)
         self._unfreezable.discard(local.allocation.id)
 
-    def give_back_cpu(self, fx: Effects) -> None:
+    def return_cpu(self, fx: Effects) -> None:
         """Give back what is free, beside what is held for higher tiers: to the highest first, then to the eldest.
 
         Before anybody is told what is free, and whenever that, or what is held, may have changed.
@@ -217,80 +224,80 @@ class PreemptionFreezer(NodePart):
         if not self._frozen:
             self._timers.cancel(("thaw", None))
             return
-        next_s = min(self._holds.next_end_s(fx.now), self._end_own_need(fx))
-        frozen = [each for each in self._all_frozen() if each.lends]
-        free = self._capacity.free_without((), [each.local.allocation.id for each in frozen]).cpu_milli
-        for each in sorted(frozen, key=self._order):
-            need = each.local.allocation.spec.request.cpu_milli
-            share = max(0, min(need, free - self._holds.cpu_above(fx.now, self._tier(each))))
+        next_s = min(self._holds.next_expiry_s(fx.now), self._expire_pressure_freezes(fx))
+        frozen = [task for task in self._all_frozen() if task.lends_cpu]
+        free = self._capacity.free_without((), [task.local.allocation.id for task in frozen]).cpu_milli
+        for task in sorted(frozen, key=self._thaw_order):
+            need = task.local.allocation.spec.request.cpu_milli
+            share = max(0, min(need, free - self._holds.cpu_above(fx.now, self._tier(task))))
             free -= share
-            self._reserve_cpu(each, share)
+            self._reserve_cpu(task, share)
             if share == need:
-                self._thaw(fx, each)
+                self._thaw(fx, task)
         if next_s < inf:
             self._timers.set(("thaw", None), next_s)
         else:
             self._timers.cancel(("thaw", None))
 
-    def _end_own_need(self, fx: Effects) -> float:
+    def _expire_pressure_freezes(self, fx: Effects) -> float:
         """Let those go on that the node had frozen for itself, if it has enough again, or their time is over; return
         when that is so for the next one."""
-        frozen, short = [each for each in self._all_frozen() if not each.lends], self.short()
-        for each in frozen:
-            if not short or each.until_s <= fx.now:
-                self._thaw(fx, each)
-        return min((each.until_s for each in frozen if each.stage is FreezeStage.FROZEN), default=inf)
+        frozen, under_pressure = [task for task in self._all_frozen() if not task.lends_cpu], self.is_under_pressure()
+        for task in frozen:
+            if not under_pressure or task.until_s <= fx.now:
+                self._thaw(fx, task)
+        return min((task.until_s for task in frozen if task.stage is FreezeStage.FROZEN), default=inf)
 
     # --- inside
 
     def _all_frozen(self) -> list[_FrozenTask]:
-        return [each for each in self._frozen.values() if each.stage is FreezeStage.FROZEN and each.local.live]
+        return [task for task in self._frozen.values() if task.stage is FreezeStage.FROZEN and task.local.live]
 
     @property
     def _host_can_freeze(self) -> bool:
         measured = self._reporter.measured
         return measured is not None and FREEZE in dict(measured.labels).get(LIMITS, "").split(",")
 
-    def _tier(self, each: _FrozenTask) -> int:
-        return self._job_policy.tier(each.local.allocation.spec)
+    def _tier(self, task: _FrozenTask) -> int:
+        return self._job_policy.tier(task.local.allocation.spec)
 
-    def _order(self, each: _FrozenTask) -> tuple[int, float, AllocationId]:
-        since_s = each.local.frozen_for.since_unix_s if each.local.frozen_for is not None else 0.0
-        return -self._tier(each), since_s, each.local.allocation.id
+    def _thaw_order(self, task: _FrozenTask) -> tuple[int, float, AllocationId]:
+        since_s = task.local.frozen_for.since_unix_s if task.local.frozen_for is not None else 0.0
+        return -self._tier(task), since_s, task.local.allocation.id
 
-    def _has_cpu(self, id_: AllocationId, each: _FrozenTask) -> bool:
+    def _has_cpu(self, id_: AllocationId, task: _FrozenTask) -> bool:
         return (
-            each.stage is FreezeStage.FROZEN
-            and each.lends
-            and each.local.live
+            task.stage is FreezeStage.FROZEN
+            and task.lends_cpu
+            and task.local.live
             and self._capacity.reserved(id_).cpu_milli > 0
         )
 
-    def _reserve_cpu(self, each: _FrozenTask, cpu_milli: int) -> None:
-        id_ = each.local.allocation.id
+    def _reserve_cpu(self, task: _FrozenTask, cpu_milli: int) -> None:
+        id_ = task.local.allocation.id
         reserved = self._capacity.reserved(id_)
         if reserved.cpu_milli != cpu_milli:
             self._capacity.resize(id_, Resources(cpu_milli, reserved.memory_bytes, reserved.extra))
             self._reporter.push()
 
-    def _thaw(self, fx: Effects, each: _FrozenTask) -> None:
-        each.stage = FreezeStage.THAWING
-        self._capacity.set_end(each.local.allocation.id, fx.now + each.left_s)
-        fx.act(ThawContainer(each.local.allocation.id))
+    def _thaw(self, fx: Effects, task: _FrozenTask) -> None:
+        task.stage = FreezeStage.THAWING
+        self._capacity.set_end(task.local.allocation.id, fx.now + task.remaining_s)
+        fx.act(ThawContainer(task.local.allocation.id))
 
-    def _count(self, fx: Effects, local: LocalAllocation) -> None:
+    def _add_to_totals(self, fx: Effects, local: LocalAllocation) -> None:
         """It is not frozen any more: only the number and the sum of its freezes are kept."""
         if local.frozen_for is not None:
-            before = local.stood or FreezeTotals()
-            lasted_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
-            local.stood, local.frozen_for = FreezeTotals(before.times + 1, before.sum_s + lasted_s), None
+            before = local.freeze_totals or FreezeTotals()
+            duration_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
+            local.freeze_totals, local.frozen_for = FreezeTotals(before.times + 1, before.sum_s + duration_s), None
 
-    def _forget(self, fx: Effects, each: _FrozenTask) -> None:
-        del self._frozen[each.local.allocation.id]
-        each.local.write(fx)
+    def _forget(self, fx: Effects, task: _FrozenTask) -> None:
+        del self._frozen[task.local.allocation.id]
+        task.local.write(fx)
 
 
 def _may_freeze(spec: JobSpec) -> bool:
     """A frozen task's time limit would run on, and the other members of a gang would wait for it on their CPU."""
-    alone = spec.gang is None and not spec.request.get(WHOLE_NODE)
-    return alone and spec.kind is JobKind.BATCH and spec.time_limit_s is None and spec.request.cpu_milli > 0
+    standalone = spec.gang is None and not spec.request.get(WHOLE_NODE)
+    return standalone and spec.kind is JobKind.BATCH and spec.time_limit_s is None and spec.request.cpu_milli > 0

@@ -21,7 +21,7 @@ class _Hold:
     hold: HoldCapacity
     shadow_s: float
     until_s: float
-    started: int = 0
+    started_attempt: int = 0
 
 
 class NodeHolds:
@@ -34,67 +34,67 @@ class NodeHolds:
     def __init__(self, config: SchedulerConfig) -> None:
         self._config = config
         self._holds: dict[int, _Hold] = {}
-        self._over: OrderedDict[int, _Hold] = OrderedDict()
+        self._tombstones: OrderedDict[int, _Hold] = OrderedDict()
 
     def jobs(self, now: float) -> list[int]:
-        return [job for job, kept in self._holds.items() if kept.until_s > now]
+        return [job for job, entry in self._holds.items() if entry.until_s > now]
 
     def cpu_above(self, now: float, tier: int) -> int:
         """Return how much CPU is held for jobs of higher tiers than this."""
         return sum(
-            kept.hold.amount.cpu_milli
-            for kept in self._holds.values()
-            if kept.until_s > now and kept.hold.rank and -kept.hold.rank[0] > tier
+            entry.hold.amount.cpu_milli
+            for entry in self._holds.values()
+            if entry.until_s > now and entry.hold.rank and -entry.hold.rank[0] > tier
         )
 
-    def next_end_s(self, now: float) -> float:
+    def next_expiry_s(self, now: float) -> float:
         """Return when the next hold ends, unless it is renewed; infinity: there is none."""
-        return min((kept.until_s for kept in self._holds.values() if kept.until_s > now), default=inf)
+        return min((entry.until_s for entry in self._holds.values() if entry.until_s > now), default=inf)
 
     def on_hold_capacity(self, now: float, hold: HoldCapacity) -> None:
         """Hold what a leader orders, unless a newer order came before it."""
         self._expire(now)
-        known = self._holds.get(hold.job) or self._over.get(hold.job)
-        if known is not None:
-            if (hold.epoch, hold.sequence) <= (known.hold.epoch, known.hold.sequence):
+        existing = self._holds.get(hold.job) or self._tombstones.get(hold.job)
+        if existing is not None:
+            if (hold.epoch, hold.sequence) <= (existing.hold.epoch, existing.hold.sequence):
                 return
-            if 0 < hold.attempt <= known.started:
+            if 0 < hold.attempt <= existing.started_attempt:
                 return
-        started = known.started if known is not None else 0
-        self._keep(_Hold(hold, now + hold.shadow_in_s, now + self._config.hold_ttl_s, started))
+        on_started = existing.started_attempt if existing is not None else 0
+        self._store(_Hold(hold, now + hold.shadow_in_s, now + self._config.hold_ttl_s, on_started))
 
-    def _keep(self, kept: _Hold) -> None:
-        self._holds.pop(kept.hold.job, None)
-        self._over.pop(kept.hold.job, None)
-        (self._holds if kept.hold.amount != NOTHING else self._over)[kept.hold.job] = kept
+    def _store(self, entry: _Hold) -> None:
+        self._holds.pop(entry.hold.job, None)
+        self._tombstones.pop(entry.hold.job, None)
+        (self._holds if entry.hold.amount != NOTHING else self._tombstones)[entry.hold.job] = entry
 
     def on_new_epoch(self, now: float, epoch: int, within_s: float) -> None:
         """A new leader has begun: what it does not renew within that time ends."""
-        for kept in (*self._holds.values(), *self._over.values()):
-            if kept.hold.epoch < epoch:
-                kept.until_s = min(kept.until_s, now + within_s)
+        for entry in (*self._holds.values(), *self._tombstones.values()):
+            if entry.hold.epoch < epoch:
+                entry.until_s = min(entry.until_s, now + within_s)
 
-    def started(self, job: int, attempt: int) -> None:
+    def on_started(self, job: int, attempt: int) -> None:
         """This attempt of the job has its capacity here: nothing more is held for it."""
-        kept = self._holds.get(job) or self._over.get(job)
-        if kept is not None:
-            kept.started = max(kept.started, attempt)
-            kept.hold = msgspec.structs.replace(kept.hold, amount=NOTHING)
-            self._keep(kept)
+        entry = self._holds.get(job) or self._tombstones.get(job)
+        if entry is not None:
+            entry.started_attempt = max(entry.started_attempt, attempt)
+            entry.hold = msgspec.structs.replace(entry.hold, amount=NOTHING)
+            self._store(entry)
 
-    def on_home_away(self, node: str) -> None:
+    def on_home_unreachable(self, node: str) -> None:
         """A home is out of reach: its jobs can't start."""
-        for holds in (self._holds, self._over):
-            for job in [job for job, kept in holds.items() if kept.hold.owner == node]:
+        for holds in (self._holds, self._tombstones):
+            for job in [job for job, entry in holds.items() if entry.hold.owner == node]:
                 del holds[job]
 
     def blocking_hold(
         self,
         now: float,
-        asker: str,
+        requester: str,
         job: int,
         rank: tuple[float, ...],
-        order: tuple[int, int],
+        leader_position: tuple[int, int],
         estimate_s: float,
         need: Resources,
         free: Resources,
@@ -107,13 +107,13 @@ class NodeHolds:
         """
         self._expire(now)
         end_s = now + estimate_s
-        for kept in self._holds.values():
-            hold = kept.hold
-            if hold.job == job or hold.owner == asker or end_s <= kept.shadow_s + SLACK_S:
+        for entry in self._holds.values():
+            hold = entry.hold
+            if hold.job == job or hold.owner == requester or end_s <= entry.shadow_s + SLACK_S:
                 continue
             if rank and rank <= hold.rank:
                 continue
-            if order[0] == hold.epoch and order[1] > hold.sequence:
+            if leader_position[0] == hold.epoch and leader_position[1] > hold.sequence:
                 continue
             free = free - hold.amount
             if not fits(need, free):
@@ -121,10 +121,10 @@ class NodeHolds:
         return None
 
     def _expire(self, now: float) -> None:
-        for job in [job for job, kept in self._holds.items() if kept.until_s <= now]:
+        for job in [job for job, entry in self._holds.items() if entry.until_s <= now]:
             del self._holds[job]
-        while self._over:  # the oldest is first, or nearly so
-            job = next(iter(self._over))
-            if self._over[job].until_s > now:
+        while self._tombstones:  # the oldest is first, or nearly so
+            job = next(iter(self._tombstones))
+            if self._tombstones[job].until_s > now:
                 return
-            del self._over[job]
+            del self._tombstones[job]

@@ -14,19 +14,19 @@ from collections.abc import Callable, Mapping
 
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
-from scheduler.executor.task_health import is_checked, is_well, restarts
+from scheduler.executor.task_health import is_checked, is_healthy, restarts_when_unhealthy
 from scheduler.model.condition import HealthState
 from scheduler.model.config import SITE_LINGER_S
-from scheduler.model.messages import InstancesHere, InstancesHereAck
+from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.service import INSTANCES_MAX, Instance, InstanceState, ServedPort, service_key
 from scheduler.model.task import Allocation, AllocationId
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 ALL = ""
 """Stands for all instances announced before this start of the agent."""
 
 
-class InstanceAnnouncer(Part):
+class InstanceAnnouncer(Component):
     """For one node. `peers` returns the other nodes that understand services."""
 
     def __init__(self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation]) -> None:
@@ -34,22 +34,22 @@ class InstanceAnnouncer(Part):
         self._allocations = allocations
         self._sequence = 0
         self._by_service: dict[str, dict[AllocationId, None]] = {}
-        self._told: dict[str, InstancesHere] = {}
-        self._touched: dict[str, None] = {}
-        self._unsure: set[AllocationId] = set()
-        self._begun = False
-        self._messages = self._retransmitter("instances", self._speak)
+        self._announced: dict[str, NodeInstances] = {}
+        self._dirty: dict[str, None] = {}
+        self._unconfirmed: set[AllocationId] = set()
+        self._reset_sent = False
+        self._messages = self._retransmitter("instances", self._send_pending)
         self.peers: Callable[[], list[str]] = list
 
     # --- what the executing node tells
 
-    def restored(self, local: LocalAllocation) -> None:
+    def on_restored(self, local: LocalAllocation) -> None:
         """It may run since before this life of the agent."""
         if local.allocation.spec.service is not None:
-            self._unsure.add(local.allocation.id)
-            self.changed(local)
+            self._unconfirmed.add(local.allocation.id)
+            self.on_changed(local)
 
-    def changed(self, local: LocalAllocation) -> None:
+    def on_changed(self, local: LocalAllocation) -> None:
         """It came, started, is well or unwell, leaves, or has ended."""
         allocation = local.allocation
         if allocation.spec.service is None:
@@ -60,9 +60,9 @@ class InstanceAnnouncer(Part):
             ids[allocation.id] = None
         else:
             ids.pop(allocation.id, None)
-        if local.result is not None or _is_sure(local):
-            self._unsure.discard(allocation.id)
-        self._touched[key] = None
+        if local.result is not None or _is_state_known(local):
+            self._unconfirmed.discard(allocation.id)
+        self._dirty[key] = None
 
     def linger_s(self, local: LocalAllocation) -> float:
         """Return how long an instance that is to end should run on, as it may be answering a request."""
@@ -76,12 +76,12 @@ class InstanceAnnouncer(Part):
 
     def on_peer(self, node: str) -> None:
         """A node came up, or can be told from now on: it may know nothing."""
-        for key in self._told:
+        for key in self._announced:
             self._messages.send(node, key)
 
-    def on_ack(self, node: str, ack: InstancesHereAck) -> None:
-        told = self._told.get(ack.service)
-        if told is None or (told.boot_epoch, told.sequence) != (ack.boot_epoch, ack.sequence):
+    def on_ack(self, node: str, ack: NodeInstancesAck) -> None:
+        announced = self._announced.get(ack.service)
+        if announced is None or (announced.boot_epoch, announced.sequence) != (ack.boot_epoch, ack.sequence):
             return
         self._messages.acknowledge(node, ack.service)
 
@@ -89,36 +89,38 @@ class InstanceAnnouncer(Part):
         self._messages.forget(node)
 
     def flush(self, fx: Effects) -> None:
-        if not self._unsure and not self._begun:
-            self._begun = True
-            self._tell(InstancesHere(ALL, self._boot_epoch, 0))
-        if self._touched:
-            unsure = {_key(self._allocations[id_].allocation) for id_ in self._unsure if id_ in self._allocations}
-            for key in [each for each in self._touched if each not in unsure]:
-                del self._touched[key]
-                self._review(key)
+        if not self._unconfirmed and not self._reset_sent:
+            self._reset_sent = True
+            self._announce(NodeInstances(ALL, self._boot_epoch, 0))
+        if self._dirty:
+            unconfirmed = {
+                _key(self._allocations[id_].allocation) for id_ in self._unconfirmed if id_ in self._allocations
+            }
+            for key in [each for each in self._dirty if each not in unconfirmed]:
+                del self._dirty[key]
+                self._announce_if_changed(key)
         self._messages.flush(fx)
 
-    def _review(self, key: str) -> None:
+    def _announce_if_changed(self, key: str) -> None:
         allocations = [self._allocations[id_] for id_ in self._by_service.get(key, ()) if id_ in self._allocations]
         instances = tuple(each for each in map(_instance, allocations) if each is not None)[:INSTANCES_MAX]
         if not allocations:
             self._by_service.pop(key, None)
-        told = self._told.get(key)
-        if instances != (told.instances if told is not None else ()):
+        announced = self._announced.get(key)
+        if instances != (announced.instances if announced is not None else ()):
             self._sequence += 1
-            self._tell(InstancesHere(key, self._boot_epoch, self._sequence, instances))
+            self._announce(NodeInstances(key, self._boot_epoch, self._sequence, instances))
 
-    def _tell(self, news: InstancesHere) -> None:
-        self._told[news.service] = news
-        own = [self._me] if news.service else []
-        for node in (*own, *self.peers()):
-            self._messages.send(node, news.service)
+    def _announce(self, announcement: NodeInstances) -> None:
+        self._announced[announcement.service] = announcement
+        local_node = [self._me] if announcement.service else []
+        for node in (*local_node, *self.peers()):
+            self._messages.send(node, announcement.service)
 
-    def _speak(self, fx: Effects, node: str, keys: list[str]) -> None:
+    def _send_pending(self, fx: Effects, node: str, keys: list[str]) -> None:
         for key in keys:
-            if key in self._told:
-                fx.send(node, self._told[key])
+            if key in self._announced:
+                fx.send(node, self._announced[key])
 
 
 def _key(allocation: Allocation) -> str:
@@ -126,17 +128,17 @@ def _key(allocation: Allocation) -> str:
     return service_key(allocation.owner, allocation.spec.service.name)
 
 
-def _is_sure(local: LocalAllocation) -> bool:
+def _is_state_known(local: LocalAllocation) -> bool:
     """Whether it is known how a container is that was found running."""
-    judged = local.condition.health in (HealthState.HEALTHY, HealthState.UNHEALTHY)
-    return local.running and (judged or not is_checked(local.allocation.spec, local.condition))
+    has_verdict = local.condition.health in (HealthState.HEALTHY, HealthState.UNHEALTHY)
+    return local.running and (has_verdict or not is_checked(local.allocation.spec, local.condition))
 
 
 def _state(local: LocalAllocation) -> InstanceState:
     if local.stopping:
         return InstanceState.LEAVING
-    well = is_well(local.allocation.spec, local.condition)
-    ready = local.running and well and not local.condition.frozen and not local.unhealthy
+    healthy = is_healthy(local.allocation.spec, local.condition)
+    ready = local.running and healthy and not local.condition.frozen and not local.unhealthy
     return InstanceState.READY if ready else InstanceState.STARTING
 
 
@@ -148,20 +150,22 @@ def _instance(local: LocalAllocation) -> Instance | None:
     ports = tuple(
         ServedPort(each.protocol.value, each.host_port, address, at, each.port, each.local)
         for each in member.publish
-        for address, at in local.reach.ways_to(each.protocol, each.port)
+        for address, at in local.endpoint.routes_to(each.protocol, each.port)
     )
     condition = local.condition
-    only_told = local.running and not (condition.frozen or restarts(allocation.spec, of_image=condition.of_image))
+    report_only = local.running and not (
+        condition.frozen or restarts_when_unhealthy(allocation.spec, of_image=condition.uses_image_check)
+    )
     return Instance(
         id=allocation.id,
         home=allocation.home,
         born=member.born,
         version=member.version,
         state=state,
-        addresses=local.reach.addresses,
+        addresses=local.endpoint.addresses,
         ports=ports,
         open=allocation.spec.networking.open,
         why=condition.why or local.unhealthy,
         checked=is_checked(allocation.spec, condition),
-        reported=condition.health if only_told else HealthState.NONE,
+        reported=condition.health if report_only else HealthState.NONE,
     )

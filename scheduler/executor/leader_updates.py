@@ -10,14 +10,14 @@ from collections.abc import Callable
 
 from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
-from scheduler.model.messages import GangMemberEnded, OrderAnswered
-from scheduler.settings.shared import Part, Shared
+from scheduler.model.messages import DirectiveProcessed, GangMemberEnded
+from scheduler.settings.shared import Component, Shared
 
-_Update = OrderAnswered | GangMemberEnded | None
+_Update = DirectiveProcessed | GangMemberEnded | None
 """The outcome of an order or of a gang's member, which the newest report includes. None: only the report."""
 
 
-class LeaderUpdates(Part):
+class LeaderUpdates(Component):
     """`send_report` sends the newest report to a node and returns its sequence."""
 
     def __init__(self, shared: Shared, send_report: Callable[[Effects, str], int]) -> None:
@@ -25,17 +25,17 @@ class LeaderUpdates(Part):
         self._send_report = send_report
         self._sent: dict[_Update, int] = {}
         self._leader = shared.view.leader
-        self.on_own_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
+        self.on_local_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
         """Our own leader has to know of it before its next pass, in the same event: it sees the capacity already."""
         self._updates = self._retransmitter("leader_updates", self._send_pending, QUICK_RETRY_S)
 
-    def report(self) -> None:
+    def queue_report(self) -> None:
         """The leader is to know the newest report."""
         self._send(None)
 
-    def order_answered(self, fx: Effects, epoch: int, go: int, count: int) -> None:
+    def acknowledge_placement(self, fx: Effects, epoch: int, go: int, count: int) -> None:
         """Tell the leader how many tasks of its order the newest report accounts for."""
-        answered = OrderAnswered(epoch, go, count)
+        answered = DirectiveProcessed(epoch, go, count)
         if self._view.leader == self._me:
             fx.send(self._me, answered)
         else:
@@ -44,7 +44,7 @@ class LeaderUpdates(Part):
     def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
         """The leader is to know that the newest report shows a part of the capacity that an ending gang frees."""
         if self._view.leader == self._me:
-            self.on_own_member_ended(fx, ended)
+            self.on_local_member_ended(fx, ended)
         else:
             self._send(ended)
 

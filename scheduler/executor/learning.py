@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import LEARNT, Rows
+from scheduler.core.records import LEARNED, Rows
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.model.actions import Publish
@@ -22,18 +22,18 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
 from scheduler.overcommit.history import (
     GOSSIP_KEY,
-    Elsewhere,
+    PeerProfiles,
     decode_digest,
     encode_digest,
     encode_history,
     restore_history,
 )
-from scheduler.overcommit.node import Permission, Use
-from scheduler.settings.shared import Part, Shared
+from scheduler.overcommit.node import OvercommitPolicy, Use
+from scheduler.settings.shared import Component, Shared
 
 ROW = "node"
-TELLERS_AN_HOUR = 32
-USUAL_STEP_S = 300.0
+DIGESTS_PER_HOUR = 32
+DEFAULT_STEP_S = 300.0
 """Where steps are shorter, a node's hours and days are, too."""
 
 
@@ -45,8 +45,8 @@ class TaskNeed(NamedTuple):
     known_s: float
 
 
-def permission_of(config: SchedulerConfig) -> Permission:
-    return Permission(
+def permission_of(config: SchedulerConfig) -> OvercommitPolicy:
+    return OvercommitPolicy(
         cpu_permille=None if config.learn_cpu else config.cpu_ratio_permille,
         memory_permille=None if config.learn_memory else config.memory_ratio_permille,
         risk=config.overcommit_risk,
@@ -58,14 +58,14 @@ def permission_of(config: SchedulerConfig) -> Permission:
 class _Step:
     """What the tasks wanted in one step so far: by key the sum of cores, the number of samples, the most memory."""
 
-    def __init__(self, moment: int) -> None:
-        self.moment = moment
-        self.samples = self.over = 0
+    def __init__(self, step_number: int) -> None:
+        self.step_number = step_number
+        self.samples = self.overloaded_samples = 0
         self._sums: dict[str, tuple[float, int, int]] = {}
 
-    def add(self, tasks: Iterable[TaskUse], *, over: bool) -> None:
+    def add(self, tasks: Iterable[TaskUse], *, overloaded_samples: bool) -> None:
         self.samples += 1
-        self.over += over
+        self.overloaded_samples += overloaded_samples
         for each in tasks:
             cores, count, memory = self._sums.get(str(each.id), (0.0, 0, 0))
             self._sums[str(each.id)] = cores + each.wanted_milli / 1000, count + 1, max(memory, each.memory_bytes)
@@ -74,16 +74,16 @@ class _Step:
         return {key: Use(cores / count, memory) for key, (cores, count, memory) in self._sums.items()}
 
 
-class UsageLearning(Part):
+class UsageLearning(Component):
     def __init__(self, shared: Shared, capacity: NodeCapacity) -> None:
         super().__init__(shared)
         self._step_s = shared.config.learning_step_s
         self._capacity, self.overcommit = capacity, capacity.overcommit
-        self._elsewhere = Elsewhere()
+        self._peer_digests = PeerProfiles()
         self._step: _Step | None = None
 
     def restore(self, rows: Rows) -> None:
-        if (value := rows.get(LEARNT, {}).get(ROW)) is not None:
+        if (value := rows.get(LEARNED, {}).get(ROW)) is not None:
             restore_history(self.overcommit, value)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> bool | None:
@@ -92,41 +92,41 @@ class UsageLearning(Part):
         self.overcommit.swap_bytes = event.swap_bytes
         if event.tasks is None:
             return None
-        moment = int(event.unix_s // self._step_s)
-        if self._step is not None and self._step.moment != moment:
+        step_number = int(event.unix_s // self._step_s)
+        if self._step is not None and self._step.step_number != step_number:
             self._learn(fx, self._step, event.allocatable)
             self._step = None
         if self._step is None:
-            self._step = _Step(moment)
-        over = self._wanted_milli(event.tasks) > event.allocatable.cpu_milli
-        self._step.add(event.tasks, over=over)
-        return over
+            self._step = _Step(step_number)
+        overloaded = self._demand_milli(event.tasks) > event.allocatable.cpu_milli
+        self._step.add(event.tasks, overloaded_samples=overloaded)
+        return overloaded
 
     def needs(self, allocations: Mapping[AllocationId, LocalAllocation]) -> Iterator[TaskNeed]:
         """Yield what each running task was seen to need."""
         for id_, local in allocations.items():
             seen = self.overcommit.memory.tasks.get(str(id_))
             if local.running and local.live and seen is not None:
-                cpu_milli = round(self.overcommit.highs.get(str(id_), 0.0) * 1000)
-                yield TaskNeed(local.allocation, Resources(cpu_milli, round(seen.peak)), seen.steps * USUAL_STEP_S)
+                cpu_milli = round(self.overcommit.peak_cores.get(str(id_), 0.0) * 1000)
+                yield TaskNeed(local.allocation, Resources(cpu_milli, round(seen.peak)), seen.steps * DEFAULT_STEP_S)
 
     def on_gossip(self, value: bytes) -> None:
         """Another node says how such tasks behave; BadMessage."""
-        self._elsewhere.hear(self.overcommit, decode_digest(value))
+        self._peer_digests.merge(self.overcommit, decode_digest(value))
 
-    def _wanted_milli(self, tasks: Iterable[TaskUse]) -> float:
+    def _demand_milli(self, tasks: Iterable[TaskUse]) -> float:
         """The CPU that tasks wanted, up to their requests. What they use beyond that is never promised."""
-        asked = self.overcommit.asked_milli
-        return sum(min(asked(str(each.id)), each.wanted_milli) for each in tasks)
+        requested = self.overcommit.requested_milli
+        return sum(min(requested(str(each.id)), each.wanted_milli) for each in tasks)
 
     def _learn(self, fx: Effects, step: _Step, allocatable: Resources) -> None:
         uses = step.uses()
         if not uses:
             return
-        self.overcommit.learn(step.moment, uses, allocatable, step.over / step.samples)
+        self.overcommit.learn(step.step_number, uses, allocatable, step.overloaded_samples / step.samples)
         self._capacity.changed = True
-        fx.put(LEARNT, ROW, encode_history(self.overcommit))
+        fx.put(LEARNED, ROW, encode_history(self.overcommit))
         # A few nodes' digests are enough for all, and not all nodes should gossip one at once.
-        turns = STEPS_PER_HOUR * -(-self._view.living // TELLERS_AN_HOUR)
-        if (step.moment + self._number) % turns == 0 and (digest := encode_digest(self.overcommit)) is not None:
+        period = STEPS_PER_HOUR * -(-self._view.alive_count // DIGESTS_PER_HOUR)
+        if (step.step_number + self._number) % period == 0 and (digest := encode_digest(self.overcommit)) is not None:
             fx.act(Publish(GOSSIP_KEY, digest, load=True))

@@ -6,13 +6,13 @@ from scheduler.core.effects import Effects
 from scheduler.model.actions import RenewLease, StartContainer
 from scheduler.model.messages import BATCH_MAX, LeaseGrant, LeaseRequest
 from scheduler.model.task import Allocation, AllocationId
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 RENEWALS = 4
 FIRST_LEASE_S = 10.0
 
 
-class LeaseHolder(Part):
+class LeaseHolder(Component):
     """For one node: starts tasks that have a lease, and renews leases in good time."""
 
     def __init__(self, shared: Shared) -> None:
@@ -25,13 +25,13 @@ class LeaseHolder(Part):
         """Admitted (or found after a restart): start it as soon as it has a lease."""
         self._allocations[allocation.id] = allocation
         self._since[allocation.id] = fx.now
-        self._ask(fx, allocation.home, [allocation.id])
-        self._timers.set_if_unset(("lease_requests", None), fx.now + self._pace_s)
+        self._request(fx, allocation.home, [allocation.id])
+        self._timers.set_if_unset(("lease_requests", None), fx.now + self._renewal_interval_s)
 
     def release(self, id_: AllocationId) -> None:
         """It has ended, or is not to start any more."""
-        for facts in (self._allocations, self._since, self._until):
-            facts.pop(id_, None)
+        for table in (self._allocations, self._since, self._until):
+            table.pop(id_, None)
 
     def on_lease_grant(self, fx: Effects, home: str, lease: LeaseGrant) -> None:
         """The home's grant counts from the moment we asked. One asked for before this boot is void: so is its clock."""
@@ -51,20 +51,20 @@ class LeaseHolder(Part):
         for id_, allocation in self._allocations.items():
             homes.setdefault(allocation.home, []).append(id_)
         for home, ids in homes.items():
-            self._ask(fx, home, ids)
+            self._request(fx, home, ids)
         if homes:
-            self._timers.set(("lease_requests", None), fx.now + self._pace_s)
-        patience_s = max(self._config.lease_s, FIRST_LEASE_S)
-        return [id_ for id_, since_s in self._since.items() if id_ not in self._until and fx.now > since_s + patience_s]
+            self._timers.set(("lease_requests", None), fx.now + self._renewal_interval_s)
+        timeout_s = max(self._config.lease_s, FIRST_LEASE_S)
+        return [id_ for id_, since_s in self._since.items() if id_ not in self._until and fx.now > since_s + timeout_s]
 
     def on_up(self, fx: Effects, home: str) -> None:
         """A home is back: what it did not answer is asked again at once."""
-        self._ask(fx, home, [id_ for id_, each in self._allocations.items() if each.home == home])
+        self._request(fx, home, [id_ for id_, each in self._allocations.items() if each.home == home])
 
     @property
-    def _pace_s(self) -> float:
+    def _renewal_interval_s(self) -> float:
         return self._config.lease_s / RENEWALS
 
-    def _ask(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
+    def _request(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
         for start in range(0, len(ids) if self._view.alive(home) else 0, BATCH_MAX):
             fx.send(home, LeaseRequest(tuple(ids[start : start + BATCH_MAX]), self._boot_epoch, fx.now))

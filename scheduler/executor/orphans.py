@@ -13,16 +13,16 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.model.actions import OrphansChanged
 from scheduler.model.notice import Notice, NoticeKind
-from scheduler.model.ranges import joined
+from scheduler.model.ranges import union_ranges
 from scheduler.model.task import Allocation, AllocationId
-from scheduler.model.timeline import answers_for
-from scheduler.settings.shared import Part, Shared
+from scheduler.model.timeline import is_responsible_for
+from scheduler.settings.shared import Component, Shared
 
-HOMES_TOLD_MAX = 8
-BEGAN_ANEW = "restarted with no record of this task"
+HOMES_REPORTED_MAX = 8
+ORPHANED_REASON = "restarted with no record of this task"
 
 
-class Orphans(Part):
+class Orphans(Component):
     """The orphans on one node. `allocations` are the executor's, and only read here."""
 
     def __init__(self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation]) -> None:
@@ -33,17 +33,17 @@ class Orphans(Part):
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._ids
 
-    def claimed(self, allocation: Allocation) -> bool:
+    def is_claimed(self, allocation: Allocation) -> bool:
         """Whether its home, as far as it says, is the one that gave out the job's id."""
-        return answers_for(self._view.timelines(allocation.home), allocation.timeline, allocation.id.job)
+        return is_responsible_for(self._view.timelines(allocation.home), allocation.timeline, allocation.id.job)
 
-    def review(self, fx: Effects, home: str) -> tuple[list[AllocationId], list[AllocationId]]:
+    def reconcile(self, fx: Effects, home: str) -> tuple[list[AllocationId], list[AllocationId]]:
         """Compare the allocations here with the timelines that a home knows; return those it has lost, and those it has
         again.
         """
         lost, regained = [], []
         for id_, local in self._allocations.items():
-            if local.allocation.home != home or self.claimed(local.allocation) != (id_ in self._ids):
+            if local.allocation.home != home or self.is_claimed(local.allocation) != (id_ in self._ids):
                 continue
             if id_ in self._ids:
                 regained.append(id_)
@@ -57,22 +57,25 @@ class Orphans(Part):
         for ids, grace_s in ((lost, self._config.orphan_grace_s), (regained, None)):
             if running := tuple(id_ for id_ in ids if self._allocations[id_].result is None):
                 fx.act(OrphansChanged(home, running, grace_s))
-                self._tell(fx, home, running, grace_s)
+                self._emit_events(fx, home, running, grace_s)
         return lost, regained
 
-    def _tell(self, fx: Effects, home: str, ids: tuple[AllocationId, ...], grace_s: float | None) -> None:
+    def _emit_events(self, fx: Effects, home: str, ids: tuple[AllocationId, ...], grace_s: float | None) -> None:
         """Send one event for each job, as they may have different owners."""
         by_job: dict[int, list[AllocationId]] = {}
         for id_ in ids:
             by_job.setdefault(id_.job, []).append(id_)
-        for job, own in by_job.items():
+        for job, job_ids in by_job.items():
             if grace_s is None:
                 kind, text = NoticeKind.TASK_CLAIMED, f"{home} has a record of this task again"
             else:
                 kind = NoticeKind.TASK_ORPHANED
-                text = f"{home} {BEGAN_ANEW}; the task stops in {grace_s:g} s unless the previous ledger returns"
-            tasks, owner = joined((id_.index, id_.index) for id_ in own), self._allocations[own[0]].allocation.owner
-            fx.tell(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
+                text = f"{home} {ORPHANED_REASON}; the task stops in {grace_s:g} s unless the previous ledger returns"
+            tasks, owner = (
+                union_ranges((id_.index, id_.index) for id_ in job_ids),
+                self._allocations[job_ids[0]].allocation.owner,
+            )
+            fx.notify(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
 
     def forget(self, id_: AllocationId) -> None:
         if self._ids.pop(id_, None) is not None:
@@ -84,4 +87,4 @@ class Orphans(Part):
     def counts(self) -> tuple[tuple[str, int], ...]:
         """Return how many run, by home, as a report tells it."""
         running = Counter(home for id_, home in self._ids.items() if self._allocations[id_].result is None)
-        return tuple(running.most_common(HOMES_TOLD_MAX))
+        return tuple(running.most_common(HOMES_REPORTED_MAX))

@@ -17,7 +17,7 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.part import NodePart, NodeShared
-from scheduler.model.messages import BATCH_MAX, Preempt, PreemptAnswer, PreemptDeclined, PreemptTasks
+from scheduler.model.messages import BATCH_MAX, Preempt, PreemptDeclined, PreemptResponse, PreemptTasks
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
@@ -25,18 +25,18 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 
 TIERS_REPORTED_MAX = 8
-LOOK_PAUSE_S = 0.1
+SCAN_INTERVAL_S = 0.1
 """The pause between searches for preemptible tasks, as each takes a millisecond with 500 containers."""
-DECLINED_S = 60.0
+DECLINE_BACKOFF_S = 60.0
 """A task whose home did not let it go is not asked for again before this."""
-ASKED_S = 30.0
+REQUEST_TIMEOUT_S = 30.0
 """How long a home is asked. After that the capacity may not be needed any more."""
 
 
 T = TypeVar("T")
 
 
-def fewest(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
+def minimal_subset(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
     """Return candidates that have to leave, the first of them first and none without need; None: all are too few."""
     chosen: list[T] = []
     for each in candidates:
@@ -56,13 +56,13 @@ class _Preemptible(NamedTuple):
     """A task that could be preempted, once it has run for long enough. Sorted by which goes first."""
 
     tier: int
-    order: float
+    sort_key: float
     id: AllocationId
 
     @property
     def from_s(self) -> float:
         """From then on it may be asked; the youngest go first."""
-        return -self.order
+        return -self.sort_key
 
 
 class NodePreemption(NodePart):
@@ -71,13 +71,13 @@ class NodePreemption(NodePart):
     def __init__(self, node: NodeShared, freezer: PreemptionFreezer) -> None:
         super().__init__(node)
         self._freezer = freezer
-        freezer.thawed = self._on_thawed
-        self._asked: dict[AllocationId, tuple[Preempt, float]] = {}
+        freezer.thaw_callback = self._on_thawed
+        self._requested: dict[AllocationId, tuple[Preempt, float]] = {}
         self._declined: dict[AllocationId, float] = {}
         self._since: dict[AllocationId, float] = {}
-        self._seen: tuple[int, bytes] | None = None
-        self._next_look_s = -inf
-        self._asks = self._retransmitter("preempt_tasks", self._send_pending)
+        self._scanned_version: tuple[int, bytes] | None = None
+        self._next_scan_s = -inf
+        self._requests = self._retransmitter("preempt_tasks", self._send_pending)
         self._timers.handle(preempt_tasks=self.on_timer, preemptible=lambda _fx: self.refresh())
 
     @property
@@ -88,7 +88,7 @@ class NodePreemption(NodePart):
     def _freezes(self) -> bool:
         return self._job_policy.settings.preemption.mode is PreemptMode.FREEZE
 
-    def started(self, now: float, id_: AllocationId) -> None:
+    def on_started(self, now: float, id_: AllocationId) -> None:
         """It runs, as far as this agent knows since now."""
         self._since.setdefault(id_, now)
         self.refresh()
@@ -99,14 +99,14 @@ class NodePreemption(NodePart):
         self.refresh()
 
     def refresh(self) -> None:
-        self._seen = None
+        self._scanned_version = None
 
     def allocation_ended(self, home: str, id_: AllocationId) -> None:
         """It has ended, or its home has had it stopped."""
         self._since.pop(id_, None)
         self._declined.pop(id_, None)
-        if self._asked.pop(id_, None) is not None:
-            self._asks.acknowledge(home, id_)
+        if self._requested.pop(id_, None) is not None:
+            self._requests.acknowledge(home, id_)
         self.refresh()
 
     def on_preempt(self, fx: Effects, leader: str, item: Preempt) -> None:
@@ -115,43 +115,45 @@ class NodePreemption(NodePart):
             return
         victims = self._choose_victims(fx.now, item)
         if victims is None:
-            fx.send(leader, PreemptAnswer(item.epoch, item.go, item.job, False, self._wait_s(fx.now, item.tier)))
+            fx.send(
+                leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, self._wait_s(fx.now, item.tier))
+            )
             return
         if self._freezes:
             self._freezer.freeze(fx, victims, leader, item)
         else:
-            self._ask(fx, victims, item)
+            self._request(fx, victims, item)
         self.refresh()
-        grace_s = max((self._freezer.grace_s(self._allocations[id_]) for id_ in self._ending()), default=0.0)
-        fx.send(leader, PreemptAnswer(item.epoch, item.go, item.job, True, grace_s))
+        grace_s = max((self._freezer.grace_s(self._allocations[id_]) for id_ in self._stopping_ids()), default=0.0)
+        fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, True, grace_s))
 
     def on_preempt_declined(self, fx: Effects, home: str, item: PreemptDeclined) -> None:
-        for id_ in [each for each in self._asked_of(home) if each in item.ids]:
-            self._declined[id_] = inf if item.ever else fx.now + DECLINED_S
-            self._stays(fx, home, id_)
+        for id_ in [each for each in self._requested_from(home) if each in item.ids]:
+            self._declined[id_] = inf if item.permanently else fx.now + DECLINE_BACKOFF_S
+            self._cancel_request(fx, home, id_)
 
-    def on_home_away(self, fx: Effects, home: str) -> None:
+    def on_home_unreachable(self, fx: Effects, home: str) -> None:
         """A home is out of reach, and lets nobody go before it is back."""
-        for id_ in self._asked_of(home):
-            self._stays(fx, home, id_)
+        for id_ in self._requested_from(home):
+            self._cancel_request(fx, home, id_)
 
     def on_timer(self, fx: Effects, home: str) -> None:
-        for id_ in [id_ for id_, (_, until_s) in self._asked.items() if until_s <= fx.now]:
-            del self._asked[id_]
-            self._asks.acknowledge(self._allocations[id_].allocation.home, id_)
+        for id_ in [id_ for id_, (_, until_s) in self._requested.items() if until_s <= fx.now]:
+            del self._requested[id_]
+            self._requests.acknowledge(self._allocations[id_].allocation.home, id_)
         self.refresh()
-        self._asks.ring(fx, home)
+        self._requests.on_timeout(fx, home)
 
     def flush(self, fx: Effects) -> None:
         """At the end of an event: send what is due, and report what could be preempted now, if anything changed."""
-        self._asks.flush(fx)
-        seen = self._reporter.version, self._job_policy.settings.digest
-        if seen == self._seen:
+        self._requests.flush(fx)
+        version = self._reporter.version, self._job_policy.settings.digest
+        if version == self._scanned_version:
             return
-        if self.is_enabled and fx.now < self._next_look_s:
-            self._timers.set(("preemptible", None), self._next_look_s)
+        if self.is_enabled and fx.now < self._next_scan_s:
+            self._timers.set(("preemptible", None), self._next_scan_s)
             return
-        self._seen, self._next_look_s = seen, fx.now + LOOK_PAUSE_S
+        self._scanned_version, self._next_scan_s = version, fx.now + SCAN_INTERVAL_S
         tiers = self._tiers(fx.now) if self.is_enabled else ()
         if tiers != self._reporter.tiers:
             self._reporter.set_tiers(tiers)
@@ -161,26 +163,26 @@ class NodePreemption(NodePart):
 
     # --- inside
 
-    def _asked_of(self, home: str) -> list[AllocationId]:
-        return [id_ for id_ in self._asked if self._allocations[id_].allocation.home == home]
+    def _requested_from(self, home: str) -> list[AllocationId]:
+        return [id_ for id_ in self._requested if self._allocations[id_].allocation.home == home]
 
-    def _stays(self, fx: Effects, home: str, id_: AllocationId) -> None:
+    def _cancel_request(self, fx: Effects, home: str, id_: AllocationId) -> None:
         """Stop asking for a task: the leader should look on other nodes."""
-        asked, _ = self._asked.pop(id_)
-        self._asks.acknowledge(home, id_)
-        fx.send(self._view.leader, PreemptAnswer(asked.epoch, asked.go, asked.job, False, 0.0))
+        request, _ = self._requested.pop(id_)
+        self._requests.acknowledge(home, id_)
+        fx.send(self._view.leader, PreemptResponse(request.epoch, request.directive_id, request.job, False, 0.0))
         self.refresh()
 
-    def _ask(self, fx: Effects, victims: list[AllocationId], item: Preempt) -> None:
+    def _request(self, fx: Effects, victims: list[AllocationId], item: Preempt) -> None:
         for id_ in victims:
-            self._asked[id_] = item, fx.now + ASKED_S
-            self._asks.send(self._allocations[id_].allocation.home, id_)
+            self._requested[id_] = item, fx.now + REQUEST_TIMEOUT_S
+            self._requests.send(self._allocations[id_].allocation.home, id_)
 
-    def _ending(self) -> list[AllocationId]:
+    def _stopping_ids(self) -> list[AllocationId]:
         return [
             id_
             for id_, local in self._allocations.items()
-            if local.result is None and (local.stopping or id_ in self._asked)
+            if local.result is None and (local.stopping or id_ in self._requested)
         ]
 
     def _preemptible(self, now: float) -> list[_Preemptible]:
@@ -188,8 +190,8 @@ class NodePreemption(NodePart):
         preemptible = []
         run_min_s = self._job_policy.settings.preemption.run_min_s
         for id_, local in self._allocations.items():
-            stays = local.running and local.live and id_ not in self._asked
-            if stays and self._declined.get(id_, now) <= now and self._may_preempt(local):
+            eligible = local.running and local.live and id_ not in self._requested
+            if eligible and self._declined.get(id_, now) <= now and self._may_preempt(local):
                 from_s = self._since.get(id_, now) + run_min_s
                 preemptible.append(_Preemptible(self._job_policy.tier(local.allocation.spec), -from_s, id_))
         return preemptible
@@ -215,14 +217,14 @@ class NodePreemption(NodePart):
         enough.
         """
         ready = [each for each in self._preemptible(now) if each.tier < item.tier and each.from_s <= now]
-        return fewest([id_ for _, _, id_ in sorted(ready)], lambda chosen: self._fits(item, chosen))
+        return minimal_subset([id_ for _, _, id_ in sorted(ready)], lambda chosen: self._fits(item, chosen))
 
     def _fits(self, item: Preempt, chosen: Sequence[AllocationId]) -> bool:
         return fits(item.amount, self._free(item.tier, chosen))
 
     def _free(self, tier: int, chosen: Sequence[AllocationId]) -> Resources:
         """What would be free without these tasks, those ending already, and those frozen below a tier."""
-        gone, frozen = self._ending(), self._freezer.lending_below(tier)
+        gone, frozen = self._stopping_ids(), self._freezer.lending_below(tier)
         (frozen if self._freezes else gone).extend(chosen)
         return self._capacity.free_without(gone, frozen)
 
@@ -239,11 +241,11 @@ class NodePreemption(NodePart):
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
         groups: dict[tuple[int, int], list[AllocationId]] = {}
         for id_ in ids:
-            if id_ in self._asked:
-                item, _ = self._asked[id_]
+            if id_ in self._requested:
+                item, _ = self._requested[id_]
                 groups.setdefault((item.job, item.tier), []).append(id_)
             else:
-                self._asks.acknowledge(home, id_)
+                self._requests.acknowledge(home, id_)
         for (job, tier), tasks in groups.items():
             for start in range(0, len(tasks), BATCH_MAX):
                 fx.send(home, PreemptTasks(job, tier, tuple(tasks[start : start + BATCH_MAX])))

@@ -29,46 +29,46 @@ from scheduler.placement.requirements import (
 
 SPARE_BYTES = 200
 """Reserved for fields that grow later: larger numbers, the clock, and the node's present trouble."""
-BEYOND_BYTES_MAX = 400
-_LATER = frozenset({HOST, IMAGES, PROCESSES, PULLS, RANGES, SERVICES, VERSION, f"{MAXIMUM}{DISK}"})
+OVERFLOW_BYTES_MAX = 400
+_NEWER_LABELS = frozenset({HOST, IMAGES, PROCESSES, PULLS, RANGES, SERVICES, VERSION, f"{MAXIMUM}{DISK}"})
 """Labels that the first release knows nothing of."""
 
 
-class LabelRoom(NamedTuple):
+class LabelSplit(NamedTuple):
     """A node's labels: those in its report, and those beside it."""
 
     labels: Labels = ()
-    within: Labels = ()
-    beyond: Labels = ()
+    inline: Labels = ()
+    overflow: Labels = ()
 
 
-def room_for_labels(report: Report) -> LabelRoom:
+def split_labels(report: Report) -> LabelSplit:
     """Share a report's labels out; raises InvalidSpec where there are too many."""
     bare = msgspec.structs.replace(report, ends=(), runs="", tiers=(), trouble="")
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
-    beyond: set[tuple[str, str]] = set()
-    room = BEYOND_BYTES_MAX
-    for label in sorted(report.labels, key=_first_to_go):
+    overflow: set[tuple[str, str]] = set()
+    remaining_bytes = OVERFLOW_BYTES_MAX
+    for label in sorted(report.labels, key=_overflow_order):
         size = len(msgspec.msgpack.encode(label))
-        if excess > 0 and size <= room:
-            beyond.add(label)
+        if excess > 0 and size <= remaining_bytes:
+            overflow.add(label)
             excess -= size
-            room -= size
+            remaining_bytes -= size
     if excess > 0:
         raise InvalidSpec(
             "labels",
             len(report.labels),
             f"The labels exceed the size that a node can publish by {excess} bytes. Remove or shorten some labels.",
         )
-    within = tuple(label for label in report.labels if label not in beyond)
-    return LabelRoom(report.labels, within, tuple(sorted(beyond)))
+    inline = tuple(label for label in report.labels if label not in overflow)
+    return LabelSplit(report.labels, inline, tuple(sorted(overflow)))
 
 
-def _first_to_go(label: tuple[str, str]) -> tuple[bool, bool]:
-    return label[0] not in _LATER, not is_capability_label(label[0])
+def _overflow_order(label: tuple[str, str]) -> tuple[bool, bool]:
+    return label[0] not in _NEWER_LABELS, not is_capability_label(label[0])
 
 
-def within_bounds(report: Report) -> bytes:
+def encode_bounded(report: Report) -> bytes:
     """Encode a report, without its optional parts if it is too long to be gossiped."""
     value = encode_gossip(report)
     # Expected releases only help planning, and the leader gets them directly. What is free must get through.

@@ -20,18 +20,18 @@ from scheduler.executor.capacity import NodeCapacity, Release
 from scheduler.executor.clock_check import ClockCheck
 from scheduler.executor.leader_updates import LeaderUpdates
 from scheduler.executor.report_gossip import ReportGossip
-from scheduler.executor.report_size import room_for_labels
+from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
 from scheduler.model.messages import ReportUpdate
-from scheduler.model.report import NO_REASON, TROUBLE_CHARS_MAX, ExpectedRelease, PreemptibleCapacity, Report
+from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
-ENDS_MAX = 16
+RELEASES_MAX = 16
 """The most expected releases in a report, which has to stay small enough for gossip."""
-TROUBLE_TOLD_S = 60.0
+SHORTAGE_REPORTED_S = 60.0
 """How long a report mentions something that a task could not get here."""
 
 
@@ -39,11 +39,11 @@ class CpuOwed(NamedTuple):
     """A frozen task: the CPU it waits for, how long it will then run, and its whole request."""
 
     cpu_milli: int
-    left_s: float
+    remaining_s: float
     amount: Resources
 
 
-class NodeReporter(Part):
+class NodeReporter(Component):
     """This node's own report. `epoch` is the highest leader's epoch this node has seen."""
 
     def __init__(self, shared: Shared, capacity: NodeCapacity) -> None:
@@ -60,11 +60,11 @@ class NodeReporter(Part):
         self.leader_updates = LeaderUpdates(shared, self._send_to_leader)
         self.running_tags = RunningTags()
         self.measured: ResourcesMeasured | None = None
-        self.clock_check = ClockCheck(shared.number, patience_s=1.2 * shared.config.report_interval_s)
-        self._lacked = ""
+        self.clock_check = ClockCheck(shared.number, grace_s=1.2 * shared.config.report_interval_s)
+        self._recent_shortage = ""
         self.accepting = True
         self.draining = False
-        self.closed_for = NO_REASON
+        self.cordon_reason = NO_REASON
         self.tiers: tuple[PreemptibleCapacity, ...] = ()
         self.epoch = 0
         self.before_sending: Callable[[Effects], None] = lambda _fx: None
@@ -72,9 +72,9 @@ class NodeReporter(Part):
         self.cpu_owed: Callable[[], list[CpuOwed]] = list
         """Frozen tasks in the order in which they go on: they take their CPU back as it comes free."""
         self.orphans: Callable[[], tuple[tuple[str, int], ...]] = tuple
-        self.stays: Callable[[], str] = str
+        self.drain_blockers: Callable[[], str] = str
         """What keeps a draining node from getting empty."""
-        self._timers.handle(report=self.on_timer, lacked=self.on_lacked_timer)
+        self._timers.handle(report=self.on_timer, lacked=self.on_shortage_timer)
 
     @property
     def version(self) -> int:
@@ -86,12 +86,12 @@ class NodeReporter(Part):
         return self._changed or self._capacity.changed
 
     @property
-    def disabled(self) -> str:
+    def disabled_reason(self) -> str:
         """Why this node can't run anything at the moment, apart from its operator's settings; "" if it can."""
-        if off_s := self.clock_check.off_s:
-            way = "ahead of" if off_s > 0 else "behind"
-            return f"its clock is {abs(off_s)} s {way} most other nodes, which reject its calls"
-        return self.measured.trouble if self.measured is not None else ""
+        if offset_s := self.clock_check.offset_s:
+            direction = "ahead of" if offset_s > 0 else "behind"
+            return f"its clock is {abs(offset_s)} s {direction} most other nodes, which reject its calls"
+        return self.measured.fault if self.measured is not None else ""
 
     def report(self) -> Report:
         """Return the newest report, an empty one before the first measurement."""
@@ -101,7 +101,7 @@ class NodeReporter(Part):
 
     def _build(self) -> Report:
         measured = self.measured or ResourcesMeasured(Resources(), Resources(), Resources())
-        disabled, overcommit = self.disabled, self._capacity.overcommit
+        disabled_reason, overcommit = self.disabled_reason, self._capacity.overcommit
         cpu_permille, memory_permille = overcommit.permille(measured.allocatable, self._capacity.committed)
         report = Report(
             node=self._me,
@@ -110,21 +110,21 @@ class NodeReporter(Part):
             sequence=self._sequence,
             capacity=Resources(measured.capacity.cpu_milli, measured.capacity.memory_bytes),
             allocatable=measured.allocatable + WHOLE if self.measured is not None else measured.allocatable,
-            committed=_brief(self._capacity.committed),
+            committed=_without_zeros(self._capacity.committed),
             used=measured.used,
             cpu_ratio_permille=cpu_permille,
             memory_ratio_permille=memory_permille,
             containers=self._capacity.containers,
-            accepting=self.accepting and not disabled,
+            accepting=self.accepting and not disabled_reason,
             labels=measured.labels,
             draining=self.draining,
             ends=self._expected_releases(),
             runs=self.running_tags.for_report(),
             tiers=self.tiers,
-            trouble=(disabled or self.stays() or self._lacked)[:TROUBLE_CHARS_MAX],
-            clock_off_s=self.clock_check.off_s,
+            trouble=(disabled_reason or self.drain_blockers() or self._recent_shortage)[:FAULT_CHARS_MAX],
+            clock_off_s=self.clock_check.offset_s,
             orphans=self.orphans(),
-            closed_for=self.closed_for,
+            closed_for=self.cordon_reason,
             outlook=overcommit.outlook(measured.pressure),
         )
         return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
@@ -136,12 +136,12 @@ class NodeReporter(Part):
         releases = self._capacity.releases()
         if owed := self.cpu_owed():
             releases = _after_cpu_owed(releases, owed)
-        size = -(-len(releases) // ENDS_MAX) or 1
+        size = -(-len(releases) // RELEASES_MAX) or 1
         expected = []
         for start in range(0, len(releases), size):
             group = releases[start : start + size]
             amount = group[0].amount if size == 1 else sum((each.amount for each in group), Resources())
-            expected.append(ExpectedRelease(math.ceil(group[-1].at_s * 1000), self._capacity.frees(amount)))
+            expected.append(ExpectedRelease(math.ceil(group[-1].at_s * 1000), self._capacity.freed_by(amount)))
         if expected and len(releases) == self._capacity.containers and not self._capacity.exclusive:
             expected[-1] = ExpectedRelease(expected[-1].at_ms, expected[-1].amount + WHOLE)
         return tuple(expected)
@@ -161,31 +161,31 @@ class NodeReporter(Part):
     def measure(self, now: float, measured: ResourcesMeasured) -> None:
         """Take the shell's newest figures; raises InvalidSpec when they would make a report too large to gossip."""
         old, self.measured = self.measured, measured
-        had_trouble = self._report is not None and bool(self._report.trouble)
+        had_fault = self._report is not None and bool(self._report.trouble)
         if self.clock_check.measure(now, measured.unix_s):
             # Other nodes compare it with our clock in our last report.
-            self._gossip.tell_whole()
+            self._gossip.force_full_report()
         built = self._build()
         if old is None or old.labels != measured.labels:
             try:
-                room_for_labels(built)
+                split_labels(built)
             except InvalidSpec:
                 self.measured = old
                 raise
         self._capacity.allocatable = built.allocatable
         self._changed = True
         same = old is not None and (old.allocatable, old.labels) == (measured.allocatable, measured.labels)
-        if not same or had_trouble != bool(built.trouble):
+        if not same or had_fault != bool(built.trouble):
             self.push()
 
-    def lacked(self, fx: Effects, resource: str) -> None:
+    def record_shortage(self, fx: Effects, resource: str) -> None:
         """A task could not run here for lack of something: the report tells for a while."""
-        self._lacked = resource
+        self._recent_shortage = resource
         self._changed = True
-        self._timers.set(("lacked", None), fx.now + TROUBLE_TOLD_S)
+        self._timers.set(("lacked", None), fx.now + SHORTAGE_REPORTED_S)
 
-    def on_lacked_timer(self, fx: Effects) -> None:
-        self._lacked = ""
+    def on_shortage_timer(self, fx: Effects) -> None:
+        self._recent_shortage = ""
         self._changed = True
 
     def set_accepting(self, accepting: bool, *, draining: bool = False) -> None:
@@ -209,7 +209,7 @@ class NodeReporter(Part):
             return
         self._sent[to] = self._sequence
         if to == self._view.leader:
-            self.leader_updates.report()
+            self.leader_updates.queue_report()
             self.leader_updates.flush(fx)
         else:
             fx.send(to, ReportUpdate(self._with_clock(fx), self.epoch))
@@ -250,7 +250,7 @@ class NodeReporter(Part):
         return msgspec.structs.replace(self.report(), clock_ms=math.floor(fx.now * 1000), unix_s=unix_s)
 
 
-def _brief(amount: Resources) -> Resources:
+def _without_zeros(amount: Resources) -> Resources:
     """Leave out what there is none of."""
     return Resources(amount.cpu_milli, amount.memory_bytes, tuple(each for each in amount.extra if each[1]))
 
@@ -260,17 +260,17 @@ def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Releas
     have when they end.
     """
     remaining, numbers = [], itertools.count()
-    coming = [(at_s, next(numbers), amount) for at_s, amount in releases]
-    heapq.heapify(coming)
-    left = iter(owed)
-    first = next(left, None)
-    while coming:
-        at_s, _, amount = heapq.heappop(coming)
+    upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]
+    heapq.heapify(upcoming)
+    waiting = iter(owed)
+    first = next(waiting, None)
+    while upcoming:
+        at_s, _, amount = heapq.heappop(upcoming)
         while first is not None and amount.cpu_milli:
             taken = min(first.cpu_milli, amount.cpu_milli)
             amount, first = amount - Resources(taken), first._replace(cpu_milli=first.cpu_milli - taken)
             if not first.cpu_milli:
-                heapq.heappush(coming, (at_s + first.left_s, next(numbers), first.amount))
-                first = next(left, None)
+                heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), first.amount))
+                first = next(waiting, None)
         remaining.append(Release(at_s, amount))
     return remaining

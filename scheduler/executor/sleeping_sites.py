@@ -13,43 +13,43 @@ from itertools import accumulate, islice
 
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
-from scheduler.executor.part import EndTask, NodePart, NodeShared
+from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
 from scheduler.model.actions import SwapOut
 from scheduler.model.events import MemoryMeasured
 from scheduler.model.resources import Resources
-from scheduler.model.site import is_container
+from scheduler.model.site import is_site_job
 from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 
-FULL = 0.8
+ADDRESS_USE_MAX = 0.8
 """With containers for this share of its addresses a node has enough left for those that come: one that was used rests
 for some seconds."""
-SPARE = 0.2
+FREE_MEMORY_MIN = 0.2
 """Sleepers leave this share of the memory free. A page may take a hundred megabytes sooner than they could leave."""
 
 
 class SleepingSites(NodePart):
-    def __init__(self, node: NodeShared, end: EndTask) -> None:
+    def __init__(self, node: NodeShared, stop_task: StopTaskCallback) -> None:
         super().__init__(node)
-        self._end = end
+        self._stop_task = stop_task
         self._asleep: dict[AllocationId, bool] = {}
         """Whether each was swapped out, the longest asleep first."""
 
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._asleep
 
-    def longest(self) -> list[AllocationId]:
+    def longest_asleep(self) -> list[AllocationId]:
         """Return the one that has slept longest, if any sleeps."""
         return list(islice(self._asleep, 1))
 
     def on_condition(self, local: LocalAllocation) -> None:
         """A container was frozen, or goes on, also when nobody asked for room before."""
         id_ = local.allocation.id
-        if local.condition.frozen and local.live and is_container(local.allocation.spec):
+        if local.condition.frozen and local.live and is_site_job(local.allocation.spec):
             self._asleep.setdefault(id_, False)
             self._resize(id_, Resources(extra=local.allocation.spec.request.extra))
         elif local.live and not local.condition.frozen:
-            self._count_in(local)
+            self._restore_reservation(local)
 
     def wake(self, fx: Effects, id_: AllocationId) -> bool:
         """Count a container in again that is about to go on; False: there is no room, and it ends."""
@@ -57,36 +57,36 @@ class SleepingSites(NodePart):
         if local is None or id_ not in self._asleep:
             return True
         if local.live and fits(local.allocation.spec.request, self._capacity.free + self._capacity.reserved(id_)):
-            self._count_in(local)
+            self._restore_reservation(local)
             return True
         self._stop(fx, local, "other tasks took its capacity while it was asleep")
         return False
 
-    def make_room(self, fx: Effects, memory: MemoryMeasured, *, urgent: bool) -> None:
+    def reclaim_memory(self, fx: Effects, memory: MemoryMeasured, *, urgent: bool) -> None:
         """Have as many give way as leave memory to spare. `urgent`: there is no time for swap, and those go first whose
         end frees most."""
-        lacking = round(SPARE * self._capacity.allocatable.memory_bytes) - memory.free_bytes
-        lacking = max(lacking, 1) if urgent else lacking
-        if lacking <= 0 or (memory.swapping and not urgent):
+        deficit = round(FREE_MEMORY_MIN * self._capacity.allocatable.memory_bytes) - memory.free_bytes
+        deficit = max(deficit, 1) if urgent else deficit
+        if deficit <= 0 or (memory.swapping and not urgent):
             return
-        lacking -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
-        staying = [id_ for id_ in self._asleep if self._allocations[id_].live]
-        in_memory = self._enough((id_ for id_ in staying if not self._asleep[id_]), lacking)
+        deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
+        candidates = [id_ for id_ in self._asleep if self._allocations[id_].live]
+        in_memory = self._take_at_least((id_ for id_ in candidates if not self._asleep[id_]), deficit)
         if urgent and in_memory:
-            leaving = in_memory
-        elif not urgent and (fitting := self._fitting(in_memory, memory.swap_free_bytes)):
+            victims = in_memory
+        elif not urgent and (fitting := self._take_at_most(in_memory, memory.swap_free_bytes)):
             self._asleep |= dict.fromkeys(fitting, True)
             fx.act(SwapOut(fitting))
             return
         else:
-            leaving = self._enough(staying, lacking)
-        for id_ in leaving:
+            victims = self._take_at_least(candidates, deficit)
+        for id_ in victims:
             self._stop(fx, self._allocations[id_], "its memory was reclaimed while it was asleep")
 
-    def leave_addresses(self, fx: Effects) -> None:
+    def reclaim_addresses(self, fx: Effects) -> None:
         """A container comes: stop those that have slept longest where it and others may find no address."""
-        beyond = self._capacity.containers - int(FULL * self._config.containers_max)
-        for id_ in list(self._asleep)[: max(0, beyond)]:
+        excess = self._capacity.containers - int(ADDRESS_USE_MAX * self._config.containers_max)
+        for id_ in list(self._asleep)[: max(0, excess)]:
             self._stop(fx, self._allocations[id_], "its address was reclaimed while it was asleep")
 
     def allocation_ended(self, id_: AllocationId) -> None:
@@ -97,7 +97,7 @@ class SleepingSites(NodePart):
         do."""
         return self._allocations[id_].allocation.spec.request.memory_bytes
 
-    def _enough(self, ids: Iterable[AllocationId], size_bytes: int) -> list[AllocationId]:
+    def _take_at_least(self, ids: Iterable[AllocationId], size_bytes: int) -> list[AllocationId]:
         """Return the fewest of the first that hold so much together, or all."""
         chosen = []
         for id_ in ids:
@@ -107,15 +107,15 @@ class SleepingSites(NodePart):
             size_bytes -= self._size(id_)
         return chosen
 
-    def _fitting(self, ids: list[AllocationId], room_bytes: int) -> tuple[AllocationId, ...]:
+    def _take_at_most(self, ids: list[AllocationId], limit_bytes: int) -> tuple[AllocationId, ...]:
         sums = accumulate(map(self._size, ids))
-        return tuple(id_ for id_, sum_bytes in zip(ids, sums, strict=True) if sum_bytes <= room_bytes)
+        return tuple(id_ for id_, sum_bytes in zip(ids, sums, strict=True) if sum_bytes <= limit_bytes)
 
-    def _stop(self, fx: Effects, local: LocalAllocation, why: str) -> None:
+    def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         if local.live:
-            self._end(fx, local, why, 0.0)
+            self._stop_task(fx, local, reason, 0.0)
 
-    def _count_in(self, local: LocalAllocation) -> None:
+    def _restore_reservation(self, local: LocalAllocation) -> None:
         if local.allocation.id in self._asleep:
             del self._asleep[local.allocation.id]
             self._resize(local.allocation.id, local.allocation.spec.request)

@@ -20,7 +20,7 @@ STARTING_INTERVAL_S = 1.0
 """Between checks in the grace, or less where the job says so."""
 
 
-def takes_images_check(spec: JobSpec) -> bool:
+def uses_image_check(spec: JobSpec) -> bool:
     """Whether its image's own check counts, if there is one: for services without theirs, and where a job says so."""
     changes, member = spec.life.image_health, spec.service
     if changes is not None:
@@ -28,32 +28,32 @@ def takes_images_check(spec: JobSpec) -> bool:
     return member is not None and (spec.life.health is None or member.port_check)
 
 
-def check_of(spec: JobSpec, of_image: Health | None) -> Health | None:
+def effective_check(spec: JobSpec, of_image: Health | None) -> Health | None:
     """Return how a task is checked. `of_image`: its image's own check, where that counts.
 
     Docker looks for the first time after one interval, and the times in images and Compose files rely on that. Here
     the first look is at once, so that interval belongs to the grace.
     """
-    asked = spec.life.health if of_image is None else (spec.life.image_health or ImageHealth()).over(of_image)
-    as_docker = of_image is not None or (spec.service is not None and not restarts(spec, of_image=False))
-    if asked is None or not as_docker:
-        return asked
-    return replace(asked, start_period_s=max(asked.start_period_s, asked.interval_s))
+    check = spec.life.health if of_image is None else (spec.life.image_health or ImageHealth()).apply_to(of_image)
+    as_docker = of_image is not None or (spec.service is not None and not restarts_when_unhealthy(spec, of_image=False))
+    if check is None or not as_docker:
+        return check
+    return replace(check, start_period_s=max(check.start_period_s, check.interval_s))
 
 
-def restarts(spec: JobSpec, *, of_image: bool) -> bool:
+def restarts_when_unhealthy(spec: JobSpec, *, of_image: bool) -> bool:
     """Whether a task is ended once it is unhealthy."""
-    asked = spec.life.image_health if of_image else spec.life.health
-    return asked is not None and asked.unhealthy is OnUnhealthy.RESTART
+    check = spec.life.image_health if of_image else spec.life.health
+    return check is not None and check.unhealthy is OnUnhealthy.RESTART
 
 
-def is_well(spec: JobSpec, condition: Condition) -> bool:
+def is_healthy(spec: JobSpec, condition: Condition) -> bool:
     """Whether a task that runs is healthy, or has no check. Its node tells of a check before it tells of the start."""
     return condition.health is HealthState.HEALTHY or not is_checked(spec, condition)
 
 
 def is_checked(spec: JobSpec, condition: Condition) -> bool:
-    return spec.life.health is not None or condition.of_image
+    return spec.life.health is not None or condition.uses_image_check
 
 
 class HealthChange(enum.StrEnum):
@@ -74,51 +74,51 @@ TRANSITIONS: dict[HealthState, dict[HealthChange, HealthState]] = {
 class TaskHealth:
     """The health of one task from `now_s` on. `next_s`: when it is to be checked next."""
 
-    def __init__(self, asked: Health, now_s: float) -> None:
-        self._asked = asked
-        self._grace_until_s = now_s + asked.start_period_s
-        self._good = self._bad = 0
+    def __init__(self, check: Health, now_s: float) -> None:
+        self._check = check
+        self._grace_until_s = now_s + check.start_period_s
+        self._successes = self._failures = 0
         self.state = HealthState.STARTING
-        self.why = ""
+        self.reason = ""
         self.next_s = now_s
 
-    def on_result(self, began_s: float, now_s: float, failure: str) -> bool:
+    def on_result(self, started_s: float, now_s: float, failure: str) -> bool:
         """Take the outcome of a check ("": it went well); return whether there is something to tell."""
-        before = self.state, bool(self.why)
-        in_grace = self.state is HealthState.STARTING and began_s < self._grace_until_s
+        before = self.state, bool(self.reason)
+        in_grace = self.state is HealthState.STARTING and started_s < self._grace_until_s
         if failure:
             self._failed(failure, counts=not in_grace)
         else:
             self._succeeded()
-        interval_s = self._asked.interval_s
+        interval_s = self._check.interval_s
         if in_grace and failure:
             interval_s = min(interval_s, STARTING_INTERVAL_S)
-        self.next_s = max(now_s, began_s + interval_s)
-        return before != (self.state, bool(self.why))
+        self.next_s = max(now_s, started_s + interval_s)
+        return before != (self.state, bool(self.reason))
 
     def resume(self, now_s: float) -> None:
         """It was frozen, and nobody looked: what failed before does not count."""
-        self._bad = 0
+        self._failures = 0
         self.next_s = now_s
 
     def condition(self) -> Condition:
-        return Condition(health=self.state, why=self.why)
+        return Condition(health=self.state, why=self.reason)
 
     def _failed(self, failure: str, *, counts: bool) -> None:
-        self._good = 0
-        self._bad += counts
-        if self._bad >= self._asked.failures_max:
-            self._turn(HealthChange.FAILED, shorten_text(failure))
+        self._successes = 0
+        self._failures += counts
+        if self._failures >= self._check.failures_max:
+            self._transition(HealthChange.FAILED, shorten_text(failure))
         elif self.state is HealthState.STARTING:
-            self.why = self.why or shorten_text(failure)
+            self.reason = self.reason or shorten_text(failure)
 
     def _succeeded(self) -> None:
-        self._bad = 0
-        self._good += 1
-        if self._good >= self._asked.successes_min:
-            self._turn(HealthChange.RECOVERED, "")
+        self._failures = 0
+        self._successes += 1
+        if self._successes >= self._check.successes_min:
+            self._transition(HealthChange.RECOVERED, "")
 
-    def _turn(self, turn: HealthChange, why: str) -> None:
-        after = TRANSITIONS[self.state].get(turn)
+    def _transition(self, change: HealthChange, reason: str) -> None:
+        after = TRANSITIONS[self.state].get(change)
         if after is not None:
-            self.state, self.why = after, why
+            self.state, self.reason = after, reason

@@ -41,23 +41,23 @@ class ContainerUpdates(NodePart):
         super().__init__(node)
         self._updates: dict[AllocationId, _Update] = {}
 
-    def on_update_tasks(self, fx: Effects, home: str, order: UpdateTasks) -> None:
+    def on_update_tasks(self, fx: Effects, home: str, directive: UpdateTasks) -> None:
         """Check the change for each task; what is begun is answered when the runtime has done it."""
-        for index, attempt in order.tasks:
-            id_ = AllocationId(order.job, index, attempt)
+        for index, attempt in directive.tasks:
+            id_ = AllocationId(directive.job, index, attempt)
             update = self._updates.get(id_)
-            if update is not None and update.revision >= order.revision:
+            if update is not None and update.revision >= directive.revision:
                 continue
             local = self._running(id_)
             if local is not None:
-                if order.revision < local.updated:
+                if directive.revision < local.update_revision:
                     continue  # late: its home has asked for something else since
-                local.updated = order.revision
-            refusal = self._refusal(home, order.spec, local, update)
+                local.update_revision = directive.revision
+            refusal = self._refusal(home, directive.spec, local, update)
             if refusal is not None:
-                fx.send(home, TasksUpdated(order.job, order.revision, ((index, attempt),), *refusal))
+                fx.send(home, TasksUpdated(directive.job, directive.revision, ((index, attempt),), *refusal))
             elif local is not None:
-                self._begin(fx, home, order, local.allocation)
+                self._start_update(fx, home, directive, local.allocation)
 
     def on_container_updated(self, fx: Effects, event: ContainerUpdated) -> None:
         """The runtime did it, or put the former limits back."""
@@ -69,13 +69,13 @@ class ContainerUpdates(NodePart):
         if local is None:
             self._send(fx, update, NOT_RUNNING)
             return
-        if not event.why:
+        if not event.reason:
             self._move_end(local, update.changed.spec)
             local.allocation = update.changed
             local.write(fx)
         changed = local.allocation
         self._capacity.resize(event.id, changed.spec.request, claim_of(changed.owner, changed.spec))
-        self._send(fx, update, event.why)
+        self._send(fx, update, event.reason)
 
     def is_updating(self, id_: AllocationId) -> bool:
         return id_ in self._updates
@@ -114,26 +114,26 @@ class ContainerUpdates(NodePart):
         if (constraint := first_unmet(requirements(spec), dict(measured.labels))) is not None:
             return describe_missing(constraint), 0, 0
         request = local.allocation.spec.request
-        short = shortage(_larger(request, spec.request) - request, self._capacity.free)
-        return None if short is None else (short.dimension, short.need, short.free)
+        deficit = shortage(_larger(request, spec.request) - request, self._capacity.free)
+        return None if deficit is None else (deficit.dimension, deficit.need, deficit.free)
 
-    def _begin(self, fx: Effects, home: str, order: UpdateTasks, allocation: Allocation) -> None:
-        changed = msgspec.structs.replace(allocation, spec=order.spec)
-        self._updates[allocation.id] = _Update(home, order.revision, changed)
-        self._capacity.resize(allocation.id, _larger(allocation.spec.request, order.spec.request))
-        fx.act(UpdateContainer(changed, order.revision))
+    def _start_update(self, fx: Effects, home: str, directive: UpdateTasks, allocation: Allocation) -> None:
+        changed = msgspec.structs.replace(allocation, spec=directive.spec)
+        self._updates[allocation.id] = _Update(home, directive.revision, changed)
+        self._capacity.resize(allocation.id, _larger(allocation.spec.request, directive.spec.request))
+        fx.act(UpdateContainer(changed, directive.revision))
 
-    def _send(self, fx: Effects, update: _Update, why: str) -> None:
+    def _send(self, fx: Effects, update: _Update, reason: str) -> None:
         id_ = update.changed.id
         self._reporter.send_to(fx, update.home)
         self._reporter.push()
-        fx.send(update.home, TasksUpdated(id_.job, update.revision, ((id_.index, id_.attempt),), why[:1000]))
+        fx.send(update.home, TasksUpdated(id_.job, update.revision, ((id_.index, id_.attempt),), reason[:1000]))
 
 
-def _larger(one: Resources, other: Resources) -> Resources:
-    names = {name for name, _ in (*one.extra, *other.extra)}
+def _larger(first: Resources, second: Resources) -> Resources:
+    names = {name for name, _ in (*first.extra, *second.extra)}
     return Resources(
-        max(one.cpu_milli, other.cpu_milli),
-        max(one.memory_bytes, other.memory_bytes),
-        tuple(sorted((name, max(one.get(name), other.get(name))) for name in names)),
+        max(first.cpu_milli, second.cpu_milli),
+        max(first.memory_bytes, second.memory_bytes),
+        tuple(sorted((name, max(first.get(name), second.get(name))) for name in names)),
     )

@@ -22,26 +22,26 @@ from scheduler.model.spec.script import as_sent
 from scheduler.model.task import AllocationId
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.node import Membership
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
-ANSWER_RETRIES = 10
+RESPONSE_RETRIES = 10
 """A node that is merely slow has this many first retries' time to answer."""
 
 
-class AskOptions(NamedTuple):
+class AdmitOptions(NamedTuple):
     """How an attempt is asked for: the leader's order (0, 0: none) and rank, and what a gang's nodes need."""
 
     epoch: int = 0
-    order: int = 0
+    directive_id: int = 0
     rank: tuple[float, ...] = ()
     reserve_s: float = 0.0
     gang_nodes: tuple[str, ...] = ()
 
 
-DEFAULT_OPTIONS = AskOptions()
+DEFAULT_OPTIONS = AdmitOptions()
 
 
-class Attempts(Part):
+class Attempts(Component):
     """Live attempts by node; `jobs` are the home's, read only here."""
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job], job_ids: JobIds) -> None:
@@ -49,12 +49,12 @@ class Attempts(Part):
         self._jobs = jobs
         self._job_ids = job_ids
         self._by_node: dict[str, dict[AllocationId, None]] = {}
-        self._unanswered: dict[str, frozenset[AllocationId]] = {}
-        self._options: dict[AllocationId, AskOptions] = {}
-        self._asks = self._retransmitter("asks", self._send_asks, QUICK_RETRY_S)
+        self._overdue: dict[str, frozenset[AllocationId]] = {}
+        self._options: dict[AllocationId, AdmitOptions] = {}
+        self._admit_requests = self._retransmitter("asks", self._send_admit_requests, QUICK_RETRY_S)
         # Lost messages are repeated after two waits at most, before the nodes' reservations are half over.
         waits_s = min(QUICK_RETRY_S, self._config.reserve_s / 10), self._config.reserve_s / 5
-        self._gang_asks = self._retransmitter("gang_asks", self._send_asks, *waits_s)
+        self._gang_admit_requests = self._retransmitter("gang_asks", self._send_admit_requests, *waits_s)
         self._stops = self._retransmitter("stops", self._send_stops, QUICK_RETRY_S)
         self._timers.handle(reconcile=self.on_reconcile_timer)
 
@@ -62,76 +62,80 @@ class Attempts(Part):
         """Return the live attempts bound to a node, oldest first."""
         return list(self._by_node.get(node, ()))
 
-    def ask(self, fx: Effects, id_: AllocationId, node: str, options: AskOptions = DEFAULT_OPTIONS) -> None:
+    def request_admission(
+        self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions = DEFAULT_OPTIONS
+    ) -> None:
         """Bind a durable attempt to a node and ask for it until the node answers."""
-        self.follow(fx, id_, node)
+        self.track(fx, id_, node)
         spec = self._jobs[id_.job].spec
         end_s = fx.now + expected_run_s(spec, self._config)
         self._view.claim(("ask", id_), node, spec.request, end_s, tags_in_flight(id_.job, spec))
-        self.ask_again(fx, id_, node, options)
+        self.send_admit_request(fx, id_, node, options)
 
-    def ask_again(self, fx: Effects, id_: AllocationId, node: str, options: AskOptions) -> None:
+    def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:
         """Ask for a bound attempt with other options: a reserved one is to start now."""
         if options != DEFAULT_OPTIONS:
             self._options[id_] = options
-        (self._gang_asks if options.reserve_s or options.gang_nodes else self._asks).send(node, id_)
-        self._timers.set_if_unset(("unanswered", node), self._answer_by_s(fx))
+        (self._gang_admit_requests if options.reserve_s or options.gang_nodes else self._admit_requests).send(node, id_)
+        self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
 
-    def bind(self, fx: Effects, id_: AllocationId, node: str) -> None:
+    def rebind(self, fx: Effects, id_: AllocationId, node: str) -> None:
         """Bind an attempt that may be at the node already (after a restart), and ask the node for it."""
-        self.follow(fx, id_, node)
-        self._asks.send(node, id_)
-        self._timers.set_if_unset(("unanswered", node), self._answer_by_s(fx))
+        self.track(fx, id_, node)
+        self._admit_requests.send(node, id_)
+        self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
 
-    def follow(self, fx: Effects, id_: AllocationId, node: str) -> None:
+    def track(self, fx: Effects, id_: AllocationId, node: str) -> None:
         """Bind an attempt to a node, without asking for it."""
         self._by_node.setdefault(node, {})[id_] = None
         self._timers.set_if_unset(("reconcile", node), fx.now + self._config.census_interval_s)
 
     @property
-    def answer_s(self) -> float:
+    def response_timeout_s(self) -> float:
         """How long a node that gossips has for an answer."""
-        return max(self._config.lost_grace_s, ANSWER_RETRIES * self._config.retry_s)
+        return max(self._config.lost_grace_s, RESPONSE_RETRIES * self._config.retry_s)
 
-    def order_for(self, job: Job, tasks: Tasks, boot_epoch: int, options: AskOptions) -> Admit:
-        epoch, order, rank, reserve_s, gang_nodes = options
+    def make_admit_request(self, job: Job, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
+        epoch, directive_id, rank, reserve_s, gang_nodes = options
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job)
         return Admit(
             job.id, job.record.owner, _as_sent(job.spec), tasks, boot_epoch,
-            epoch, order, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id),
+            epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id),
         )  # fmt: skip
 
-    def _answer_by_s(self, fx: Effects) -> float:
-        return fx.now + self.answer_s
+    def _response_deadline_s(self, fx: Effects) -> float:
+        return fx.now + self.response_timeout_s
 
-    def unanswered(self, fx: Effects, node: str) -> list[AllocationId]:
+    def overdue_requests(self, fx: Effects, node: str) -> list[AllocationId]:
         """Return the attempts for which a node was asked, in vain, before this was looked at the last time."""
-        asked = [id_ for id_ in self.on_node(node) if self._phase(id_) is Phase.ASKED]
-        before = self._unanswered.pop(node, frozenset())
-        if not asked:
+        requested = [id_ for id_ in self.on_node(node) if self._phase(id_) is Phase.REQUESTED]
+        before = self._overdue.pop(node, frozenset())
+        if not requested:
             return []
-        self._timers.set(("unanswered", node), self._answer_by_s(fx))
-        owed = frozenset(id_ for id_ in asked if self.owes_answer(node, id_.index not in self._jobs[id_.job].resumed))
-        self._unanswered[node] = owed
+        self._timers.set(("unanswered", node), self._response_deadline_s(fx))
+        owed = frozenset(
+            id_ for id_ in requested if self.owes_response(node, id_.index not in self._jobs[id_.job].resumed)
+        )
+        self._overdue[node] = owed
         return sorted(owed & before)
 
-    def owes_answer(self, node: str, never_answered: bool) -> bool:
+    def owes_response(self, node: str, never_responded: bool) -> bool:
         """Whether a node's silence counts against it. Hosts that are away have their grace period instead.
 
         What a host without an agent had taken runs on there. What it was asked for too late would wait for ever.
         """
-        return self._view.alive(node) or (never_answered and self._view.membership(node) is Membership.DOWN)
+        return self._view.alive(node) or (never_responded and self._view.membership(node) is Membership.DOWN)
 
-    def answered(self, node: str, id_: AllocationId) -> None:
+    def on_response(self, node: str, id_: AllocationId) -> None:
         """The node answered for it: its report speaks for it from now on."""
-        self._asks.acknowledge(node, id_)
-        self._gang_asks.acknowledge(node, id_)
+        self._admit_requests.acknowledge(node, id_)
+        self._gang_admit_requests.acknowledge(node, id_)
         self._view.release(("ask", id_))
         self._options.pop(id_, None)
 
     def ended(self, node: str, id_: AllocationId) -> None:
-        self.answered(node, id_)
+        self.on_response(node, id_)
         bound = self._by_node.get(node, {})
         bound.pop(id_, None)
         if not bound:
@@ -150,8 +154,8 @@ class Attempts(Part):
 
     def on_up(self, fx: Effects, node: str) -> None:
         """A node is back: repeat what it did not answer, ask what it has."""
-        self._asks.resend_all(node)
-        self._gang_asks.resend_all(node)
+        self._admit_requests.resend_all(node)
+        self._gang_admit_requests.resend_all(node)
         self._stops.resend_all(node)
         if node in self._by_node:
             self._timers.set(("reconcile", node), fx.now)
@@ -161,8 +165,8 @@ class Attempts(Part):
         self._stops.forget(node)
 
     def on_forgotten(self, node: str) -> None:
-        self._asks.forget(node)
-        self._gang_asks.forget(node)
+        self._admit_requests.forget(node)
+        self._gang_admit_requests.forget(node)
         self._stops.forget(node)
 
     def on_reconcile_timer(self, fx: Effects, node: str) -> None:
@@ -170,14 +174,14 @@ class Attempts(Part):
         if node not in self._by_node:
             return
         if self._view.alive(node):
-            ids = [id_ for id_ in self._by_node[node] if self._phase(id_) is not Phase.ASKED]
+            ids = [id_ for id_ in self._by_node[node] if self._phase(id_) is not Phase.REQUESTED]
             for start in range(0, len(ids), BATCH_MAX):
                 fx.send(node, Reconcile(tuple(ids[start : start + BATCH_MAX])))
         self._timers.set(("reconcile", node), fx.now + self._config.census_interval_s)
 
     def flush(self, fx: Effects) -> None:
-        self._asks.flush(fx)
-        self._gang_asks.flush(fx)
+        self._admit_requests.flush(fx)
+        self._gang_admit_requests.flush(fx)
         self._stops.flush(fx)
 
     # --- inside
@@ -185,9 +189,9 @@ class Attempts(Part):
     def _phase(self, id_: AllocationId) -> Phase:
         return phase_of(self._jobs[id_.job].tasks[id_.index])
 
-    def _send_asks(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
+    def _send_admit_requests(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         """A job's spec travels once for all its tasks of the same order."""
-        groups: dict[tuple[int, int, AskOptions], list[tuple[int, int]]] = {}
+        groups: dict[tuple[int, int, AdmitOptions], list[tuple[int, int]]] = {}
         for id_ in ids:
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
             group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS))
@@ -195,12 +199,14 @@ class Attempts(Part):
         for (job_id, boot_epoch, options), tasks in groups.items():
             job = self._jobs[job_id]
             for start in range(0, len(tasks), BATCH_MAX):
-                fx.send(node, self.order_for(job, tuple(tasks[start : start + BATCH_MAX]), boot_epoch, options))
+                fx.send(
+                    node, self.make_admit_request(job, tuple(tasks[start : start + BATCH_MAX]), boot_epoch, options)
+                )
 
     def _send_stops(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         for id_ in ids:
             job = self._jobs.get(id_.job)
-            leaving = job.task(id_.index).leaving if job is not None and job.current(id_, node) else ""
+            leaving = job.task(id_.index).leaving if job is not None and job.is_current(id_, node) else ""
             fx.send(node, Stop(id_, leaving or "cancelled"))
 
 

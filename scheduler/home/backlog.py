@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from scheduler.core.shares import may_have_more
+from scheduler.core.shares import is_below_threshold
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import Overloaded, OwnerOverloaded
 
@@ -28,14 +28,14 @@ class Backlog:
     def count(self, owner: str) -> int:
         return self._counts[owner]
 
-    def enter(self, job_id: int, owner: str, size: int) -> None:
+    def add(self, job_id: int, owner: str, size: int) -> None:
         """Count a job that is new here, or known again after a restart, with the size of its row."""
         self._sizes[job_id] = size
         self._bytes += size
         self._counts[owner] += 1
         self._bytes_of[owner] += size
 
-    def leave(self, job_id: int, owner: str) -> None:
+    def remove(self, job_id: int, owner: str) -> None:
         size = self._sizes.pop(job_id, None)
         if size is None:
             return
@@ -45,28 +45,28 @@ class Backlog:
         if not self._counts[owner]:
             del self._counts[owner], self._bytes_of[owner]
 
-    def check(self, owner: str, coming: int, size: int) -> None:
+    def check(self, owner: str, incoming: int, size: int) -> None:
         """Raise Overloaded unless an owner may submit this many more jobs, with this many bytes in all."""
         jobs_max, bytes_max = self._config.jobs_max, self._config.jobs_bytes_max
-        if len(self) + coming > jobs_max:
+        if len(self) + incoming > jobs_max:
             raise Overloaded(
                 f"This node has reached its limit of {jobs_max} unfinished jobs (jobs_max). "
                 "Submit through another node."
             )
         if self._bytes + size > bytes_max:
-            room = bytes_max // MIB
+            limit_mib = bytes_max // MIB
             raise Overloaded(
-                f"This node has reached its limit of {room} MiB of unfinished jobs (jobs_bytes_max). "
+                f"This node has reached its limit of {limit_mib} MiB of unfinished jobs (jobs_bytes_max). "
                 "Submit through another node."
             )
-        if not may_have_more(self._counts[owner] + coming - 1, len(self), jobs_max):
+        if not is_below_threshold(self._counts[owner] + incoming - 1, len(self), jobs_max):
             raise OwnerOverloaded(
                 f"User {owner} has {self._counts[owner]} unfinished jobs on this node, and the remaining capacity is "
                 "reserved for other users. Try again after some jobs have finished."
             )
-        if not may_have_more(self._bytes_of[owner] + size, self._bytes, bytes_max):
-            mine = self._bytes_of[owner] // MIB
+        if not is_below_threshold(self._bytes_of[owner] + size, self._bytes, bytes_max):
+            owner_mib = self._bytes_of[owner] // MIB
             raise OwnerOverloaded(
-                f"The unfinished jobs of user {owner} take {mine} MiB on this node, and the remaining capacity is "
+                f"The unfinished jobs of user {owner} take {owner_mib} MiB on this node, and the remaining capacity is "
                 "reserved for other users. Try again after some jobs have finished."
             )

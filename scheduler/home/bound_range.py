@@ -9,7 +9,7 @@ from scheduler.model.job import JobRecord
 from scheduler.model.messages import BindRange
 from scheduler.model.task_range import RangeId
 
-PER_SLOT_MIN, PER_SLOT_AT_FIRST = 4, 32
+PER_SLOT_MIN, PER_SLOT_INITIAL = 4, 32
 NEWEST_WEIGHT = 1 / 8
 
 
@@ -27,28 +27,28 @@ class BoundRange:
     keep: int = 0
     reason: str = ""
     record: JobRecord | None = None
-    order: BindRange | None = None
-    heard_s: float = -inf
-    begun: int = 0
-    asked_slots: int = field(init=False)
+    request: BindRange | None = None
+    last_contact_s: float = -inf
+    started: int = 0
+    initial_slots: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.asked_slots = self.slots
+        self.initial_slots = self.slots
 
-    def needs_s(self, now: float) -> float:
+    def remaining_s(self, now: float) -> float:
         """Return how long its node will take for the rest, at its rate so far."""
-        return (self.keep - self.begun) * (now - self.bound_s) / max(1, self.begun)
+        return (self.keep - self.started) * (now - self.bound_s) / max(1, self.started)
 
 
 @dataclass(slots=True)
-class Pace:
+class RangeSizer:
     """`run_s`: how long a job's tasks ran of late; until one is `known` they are taken for short. `per_slot`: how many
     to put into a range for each slot. `singly_on`: nodes that get no ranges of it."""
 
     run_s: float = 0.0
     known: bool = False
-    per_slot: int = PER_SLOT_AT_FIRST
-    singly_on: frozenset[str] = frozenset()
+    per_slot: int = PER_SLOT_INITIAL
+    no_range_nodes: frozenset[str] = frozenset()
 
     def add(self, run_s: float) -> None:
         self.run_s += (run_s - self.run_s) * (NEWEST_WEIGHT if self.known else 1)
@@ -56,5 +56,5 @@ class Pace:
 
     def learn(self, bound: BoundRange) -> None:
         """A range is over. The next ones are twice as long as what it got through: what is given back costs little."""
-        twice = 2 * bound.begun // max(1, bound.asked_slots)
-        self.per_slot = max(twice, self.per_slot if bound.begun >= bound.keep else PER_SLOT_MIN)
+        twice = 2 * bound.started // max(1, bound.initial_slots)
+        self.per_slot = max(twice, self.per_slot if bound.started >= bound.keep else PER_SLOT_MIN)

@@ -103,11 +103,11 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
         return f"{format_dependency(dependency)}: there is no such job any more"
     if progress.ended:
         return f"{format_dependency(dependency)}: that job {'succeeded' if progress.succeeded else 'did not succeed'}"
-    begun = "is running" if progress.begun_s is not None else "has not started all its tasks"
+    status = "is running" if progress.begun_s is not None else "has not started all its tasks"
     if absence:
-        begun = "was running" if progress.begun_s is not None else "had not started all its tasks"
-        return f"{format_dependency(dependency)}: {absence}; at its last report, that job {begun}"
-    return f"{format_dependency(dependency)}: that job {begun}"
+        status = "was running" if progress.begun_s is not None else "had not started all its tasks"
+        return f"{format_dependency(dependency)}: {absence}; at its last report, that job {status}"
+    return f"{format_dependency(dependency)}: that job {status}"
 
 
 def succeeded_ranges(job: Job, past: int = -1) -> Ranges:

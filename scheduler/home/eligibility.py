@@ -22,21 +22,21 @@ from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
 from scheduler.home.singletons import Singletons
-from scheduler.home.user_holds import OPERATOR, RESTORED, held, released
+from scheduler.home.user_holds import OPERATOR, RESTORED, fields_after_hold, fields_after_release
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import HoldJob, ReleaseJob
 from scheduler.model.job import JobSpec, OnLost, PendingReason
-from scheduler.model.messages import SingletonAnswer, SingletonQuery, WatchedJobStatus
+from scheduler.model.messages import SingletonQuery, SingletonResponse, WatchedJobStatus
 from scheduler.model.spec.queueing import After, Dependency, Unmet
 from scheduler.model.timeline import timeline_of
 from scheduler.settings.job_policy import OWNER_SUSPENDED
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 RECHECK_S = 60.0
 MAY_RUN_ELSEWHERE = "its home node's ledger was restored, possibly from another host that still runs the job"
 
 
-class Eligibility(Part):
+class Eligibility(Component):
     """For one home. It writes the pending reasons and released tasks of the home's `jobs`."""
 
     def __init__(self, shared: Shared, jobs: JobTable, known_homes: KnownHomes) -> None:
@@ -44,10 +44,10 @@ class Eligibility(Part):
         self._jobs = jobs
         self._clock = shared.job_policy.wall
         self._known_homes = known_homes
-        self.alone_from_s: Callable[[Job], float] = lambda _job: -inf
+        self.safe_start_s: Callable[[Job], float] = lambda _job: -inf
         """When no earlier attempt of a job can still run, including attempts that the ledger does not know."""
         self._to_cancel: dict[int, str] = {}
-        self._wakes: list[float] = []
+        self._recheck_times: list[float] = []
         self.job_watches = JobWatches(shared, jobs)
         self.singletons = Singletons(shared, jobs)
 
@@ -56,7 +56,7 @@ class Eligibility(Part):
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
         """Raise InvalidSpec for a dependency on a job that this home should know and does not."""
         for each in after:
-            named = self._jobs.named(each.job)
+            named = self._jobs.resolve(each.job)
             if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
                 raise InvalidSpec(
                     "queueing.after.job",
@@ -68,35 +68,35 @@ class Eligibility(Part):
         """The same for dependencies that a job gets; none may lead back to it, as far as this home's jobs show."""
         new = [each for each in spec.queueing.after if each not in job.spec.queueing.after]
         self.check(job.record.owner, new)
-        ahead, seen = [each.job for each in new], set[int]()
-        while ahead:
-            other, _ = self._jobs.named(ahead.pop()) or (None, None)
+        to_visit, seen = [each.job for each in new], set[int]()
+        while to_visit:
+            other, _ = self._jobs.resolve(to_visit.pop()) or (None, None)
             if other is job:
                 raise InvalidSpec(
                     "queueing.after", job.id, "A job cannot depend on itself, or on a job that depends on it."
                 )
             if other is not None and not other.finished and other.id not in seen:
                 seen.add(other.id)
-                ahead += (each.job for each in other.spec.queueing.after)
+                to_visit += (each.job for each in other.spec.queueing.after)
 
-    def respecify(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
+    def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
         """Give a job another spec, and follow the jobs that it waits for then."""
         former, queueing = job.spec.queueing, spec.queueing
-        others = (former.after, former.singleton) != (queueing.after, queueing.singleton)
-        if others:
+        dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
+        if dependencies_changed:
             self.leave(fx, job)
-        job.respecify(spec)
+        job.replace_spec(spec)
         put_job(fx, job.record)
-        if others:
+        if dependencies_changed:
             self.enter(fx, job)
         return self.review(fx, job)
 
-    def absence(self, dependency: Dependency) -> str:
+    def unavailable_reason(self, dependency: Dependency) -> str:
         """Say why the home of a job that is waited for can't be asked; "" if it can."""
         if self._view.home_of(dependency.job) == self._me:
             return ""
-        if absence := self._known_homes.absence(dependency.job):
-            return absence
+        if unavailable_reason := self._known_homes.describe_job_home(dependency.job):
+            return unavailable_reason
         home = self._view.home_of(dependency.job)
         lost = home is not None and timeline_of(self._view.timelines(home), dependency.job) is None
         return f"its home node, {home}, lost the record of that job, which may still be running" if lost else ""
@@ -117,48 +117,48 @@ class Eligibility(Part):
 
     def review(self, fx: Effects, job: Job) -> Job:
         """Look anew at what keeps a job from starting."""
-        self._wakes.clear()
+        self._recheck_times.clear()
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
-        if self._wakes:
+        if self._recheck_times:
             # Review it before its time, too, because the wall clock may be set meanwhile.
-            self._timers.set(("eligibility", job.id), min(*self._wakes, fx.now + RECHECK_S))
+            self._timers.set(("eligibility", job.id), min(*self._recheck_times, fx.now + RECHECK_S))
         return job
 
     def changed(self, fx: Effects, job: Job) -> None:
         """A job of this home changed: others may wait for it."""
-        if job.begun_s is None and job.begun:
+        if job.begun_s is None and job.all_started:
             job.begun_s = fx.now
         self.job_watches.job_changed(fx, job)
 
-    def to_cancel(self) -> list[tuple[int, str]]:
+    def pop_cancellations(self) -> list[tuple[int, str]]:
         """Return once which jobs are to be cancelled, and why."""
-        to_cancel, self._to_cancel = self._to_cancel, {}
-        return list(to_cancel.items())
+        pending, self._to_cancel = self._to_cancel, {}
+        return list(pending.items())
 
     # --- what happens
 
     def hold(self, fx: Effects, job: Job, event: HoldJob) -> Job:
         """Keep a job, or some of its tasks, from starting; an operator's hold goes before an owner's."""
-        facts = held(job, job.places(event.tasks), operator=event.operator)
-        return self._hold_as(fx, job, facts)
+        fields = fields_after_hold(job, job.select_positions(event.tasks), operator=event.operator)
+        return self._update_holds(fx, job, fields)
 
     def hold_restored(self, fx: Effects, job: Job) -> Job:
         """Keep a job from starting here until a user confirms that the machine it comes from is off."""
-        return self._hold_as(fx, job, {"held": job.record.held or RESTORED})
+        return self._update_holds(fx, job, {"held": job.record.held or RESTORED})
 
     def release(self, fx: Effects, job: Job, event: ReleaseJob) -> Job:
-        facts = released(job, job.places(event.tasks), operator=event.operator)
-        return self._hold_as(fx, job, facts)
+        fields = fields_after_release(job, job.select_positions(event.tasks), operator=event.operator)
+        return self._update_holds(fx, job, fields)
 
-    def _hold_as(self, fx: Effects, job: Job, facts: dict[str, Any]) -> Job:
+    def _update_holds(self, fx: Effects, job: Job, fields: dict[str, Any]) -> Job:
         before = job.record.holds
-        self._remember(fx, job, **facts)
+        self._update_record(fx, job, **fields)
         if job.record.holds != before:
             job.apply_holds()
         return self.review(fx, job)
 
     def on_message(
-        self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonAnswer
+        self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonResponse
     ) -> list[Job]:
         """Take in another home's message; return the jobs here that it concerns, looked at anew."""
         match item:
@@ -166,8 +166,8 @@ class Eligibility(Part):
                 return self.on_watched_job_status(fx, home, item)
             case SingletonQuery():
                 return [self.review(fx, job) for job in self.singletons.on_singleton_query(fx, home, item)]
-            case SingletonAnswer():
-                job = self.singletons.on_singleton_answer(fx, home, item)
+            case SingletonResponse():
+                job = self.singletons.on_singleton_response(fx, home, item)
                 return [self.review(fx, job)] if job is not None else []
 
     def on_watched_job_status(self, fx: Effects, sender: str, status: WatchedJobStatus) -> list[Job]:
@@ -193,30 +193,32 @@ class Eligibility(Part):
         if job.record.owner in self._job_policy.suspended:
             yield PendingReason("hold", OWNER_SUSPENDED)
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):
-            self._wakes.append(self._clock.to_monotonic(queueing.begin_unix_s))
+            self._recheck_times.append(self._clock.to_monotonic(queueing.begin_unix_s))
             text = f"scheduled to start at {format_time(queueing.begin_unix_s)}"
             yield PendingReason("begin", f"{text} (run `fofoca update {job.id} --begin now` to start it sooner)")
-        if job.spec.on_lost is OnLost.SINGLE and (from_s := self.alone_from_s(job)) > fx.now:
-            self._wakes.append(from_s)
+        if job.spec.on_lost is OnLost.SINGLE and (from_s := self.safe_start_s(job)) > fx.now:
+            self._recheck_times.append(from_s)
             yield PendingReason(
                 "begin", "its home node's ledger was restored, and an unrecorded attempt may still be running"
             )
-        for reason, look_s in self._job_policy.pending_reasons(job.spec, fx.now):
-            self._wakes.append(look_s)
+        for reason, recheck_s in self._job_policy.pending_reasons(job.spec, fx.now):
+            self._recheck_times.append(recheck_s)
             yield reason
         if queueing.singleton:
             yield from self.singletons.pending_reasons(job)
         if queueing.after:
-            yield from self._dependencies(fx, job)
+            yield from self._dependency_reasons(fx, job)
 
-    def _dependencies(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
+    def _dependency_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         queueing = job.spec.queueing
         states = {each: self._evaluate(fx, job, at, each) for at, each in enumerate(queueing.after)}
         outcome = combine(states.values(), queueing.after_any)
         if outcome is DependencyState.MET:
             return
         texts = [
-            explain_dependency(each, self.job_watches.progress(each.job, job.record.owner), self.absence(each))
+            explain_dependency(
+                each, self.job_watches.progress(each.job, job.record.owner), self.unavailable_reason(each)
+            )
             for each, state in states.items()
             if state is outcome
         ]
@@ -240,14 +242,14 @@ class Eligibility(Part):
             and progress.begun_s is not None
             and state is DependencyState.WAITS
         ):
-            self._wakes.append(progress.begun_s + dependency.delay_s)
+            self._recheck_times.append(progress.begun_s + dependency.delay_s)
         if state is DependencyState.MET and dependency.kind is not After.CORRESPONDING:
-            self._met(fx, job, position)
+            self._mark_satisfied(fx, job, position)
         return state
 
-    def _met(self, fx: Effects, job: Job, position: int, **facts: object) -> None:
+    def _mark_satisfied(self, fx: Effects, job: Job, position: int, **fields: object) -> None:
         """A dependency is met for good; the other job need not be followed any more, unless for another one."""
-        self._remember(fx, job, met=(*job.record.met, position), **facts)
+        self._update_record(fx, job, met=(*job.record.met, position), **fields)
         after = job.spec.queueing.after
         other = after[position].job
         if all(at in job.record.met for at, each in enumerate(after) if each.job == other):
@@ -258,11 +260,11 @@ class Eligibility(Part):
         job.release_tasks(status.ranges)
         if status.known and self.job_watches.is_final(status.job, job.record.owner):
             position = job.spec.queueing.after.index(dependency)
-            self._met(fx, job, position, released=job.released_ranges)
+            self._mark_satisfied(fx, job, position, released=job.released_ranges)
             if job.spec.queueing.unmet is Unmet.CANCEL and job.never_released:
                 self._to_cancel[job.id] = f"{format_dependency(dependency)}: the corresponding task did not succeed"
 
     @staticmethod
-    def _remember(fx: Effects, job: Job, **facts: object) -> None:
-        job.record = msgspec.structs.replace(job.record, **facts)
+    def _update_record(fx: Effects, job: Job, **fields: object) -> None:
+        job.record = msgspec.structs.replace(job.record, **fields)
         put_job(fx, job.record)

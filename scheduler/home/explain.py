@@ -16,23 +16,23 @@ from scheduler.core.clock import format_time
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.topology_spread import TopologySpread
-from scheduler.home.unfit_nodes import describe_unfit, not_unfit
-from scheduler.model.condition import NO_CONDITION, OWN_NEED, Condition, FreezeTotals
+from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
+from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
-from scheduler.model.schedule import run_of
+from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import (
-    NOBODY,
-    NOTHING,
-    Diagnoses,
+    EMPTY_DIAGNOSIS,
+    NO_RESERVED_NODES,
     Diagnosis,
+    DiagnosisCache,
     DisabledNodes,
     ExhaustedDimension,
-    Kept,
+    ReservedNodeMap,
 )
 from scheduler.placement.requirements import describe_missing, requirements
-from scheduler.settings.quotas import beyond_limits
+from scheduler.settings.quotas import describe_exceeded_quotas
 from scheduler.settings.store import ClusterSettings
 
 TASKS_SHOWN = 100
@@ -80,57 +80,57 @@ class Explanation(msgspec.Struct, frozen=True):
     schedule: str = ""
 
 
-Absence = Callable[[Job, str, float], str]
+DescribeUnavailable = Callable[[Job, str, float], str]
 """What keeps a node from answering, and what becomes of the job's tasks there; "" while it does."""
 
 
 def explain(
     job: Job,
-    diagnoses: Diagnoses,
+    diagnoses: DiagnosisCache,
     position: int,
     waiting: int,
     now: float = inf,
-    absence: Absence = lambda _job, _node, _now: "",
+    describe_unavailable: DescribeUnavailable = lambda _job, _node, _now: "",
     settings: ClusterSettings | None = None,
-    kept: Kept = NOBODY,
+    reserved: ReservedNodeMap = NO_RESERVED_NODES,
 ) -> Explanation:
     """Explain one job of this home; `kept`: nodes that are reserved for others."""
     view = diagnoses.view
     unfit = describe_unfit(job, now) if job.waiting else []
-    own = () if job.pending_reasons or unfit else own_reasons(job)
-    diagnosis = NOTHING if job.finished or own else _diagnose(job, diagnoses, kept)
+    internal = () if job.pending_reasons or unfit else self_imposed_reasons(job)
+    diagnosis = EMPTY_DIAGNOSIS if job.finished or internal else _diagnose(job, diagnoses, reserved)
     unfinished = list(islice(job.live, TASKS_SHOWN))
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
     if pending:
-        causes = [each.text for each in job.pending_reasons or own]
+        causes = [each.text for each in job.pending_reasons or internal]
         if not causes:
             # The leader sets aside what no node could take; the place that it told before holds no more.
-            line = _position(position if diagnosis.able else -1, waiting, view.leader)
-            beyond = beyond_limits(settings, job.record.owner, job.spec) if settings is not None else ()
-            causes = _home_trouble(view) or [*beyond, *unfit, *causes_of(job, diagnosis), *line]
+            queue_text = _position(position if diagnosis.able else -1, waiting, view.leader)
+            exceeded = describe_exceeded_quotas(settings, job.record.owner, job.spec) if settings is not None else ()
+            causes = _home_fault(view) or [*exceeded, *unfit, *describe_causes(job, diagnosis), *queue_text]
         summary = f"{pending} task{'s' * (pending != 1)} waiting: {'; '.join(causes)}"
     else:
-        summary = _where(job, view, lambda node: absence(job, node, now))
-    in_line = pending > 0 and job.placeable > 0 and not job.pending_reasons
+        summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
+    queued = pending > 0 and job.placeable > 0 and not job.pending_reasons
     return Explanation(
         job=job.id,
         state=job.state,
         summary=summary,
-        schedule=run_of(job.record.key)[0],
+        schedule=parse_run_key(job.record.key)[0],
         pending_tasks=pending,
         nodes=diagnosis.nodes,
         fitting=diagnosis.fitting,
         short=diagnosis.exhausted(),
         constraints=_excluded(job, diagnosis),
-        blocks=(job.pending_reasons or own) if pending else (),
+        blocks=(job.pending_reasons or internal) if pending else (),
         quota=job.queue_status.quota if pending else "",
         leader=view.leader,
         position=position,
         waiting=waiting,
         placed=placed,
-        making_room=job.queue_status.making_room if in_line else 0,
-        start_in_s=max(0.0, job.queue_status.start_s - now) if in_line and job.queue_status.start_s < inf else None,
+        making_room=job.queue_status.preempting_nodes if queued else 0,
+        start_in_s=max(0.0, job.queue_status.start_s - now) if queued and job.queue_status.start_s < inf else None,
         disabled=diagnosis.disabled(),
         unfit=tuple(unfit),
         last_failure=last_failure(job),
@@ -142,7 +142,7 @@ def last_failure(job: Job) -> Failure | None:
     return None if job.state is State.SUCCEEDED else job.last_failure
 
 
-def own_reasons(job: Job) -> tuple[PendingReason, ...]:
+def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     """What keeps back all tasks that wait, by the job's own rules: then no node is the reason."""
     if job.finished or job.placeable or not job.waiting:
         return ()
@@ -169,89 +169,91 @@ def own_reasons(job: Job) -> tuple[PendingReason, ...]:
     return (PendingReason("pause", "backing off before the next attempt"),)
 
 
-def _diagnose(job: Job, diagnoses: Diagnoses, kept: Kept) -> Diagnosis:
+def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap) -> Diagnosis:
     """Look at what a task needs, or a gang's share on one node."""
-    own = TopologySpread(job, diagnoses.view).constraints() if job.spec.placement.one_by_one else ()
+    spread = TopologySpread(job, diagnoses.view).constraints() if job.spec.placement.depends_on_siblings else ()
     amount = job.spec.request * (job.spec.gang.tasks_per_node if job.spec.gang is not None else 1)
-    return diagnoses.diagnose(amount, (*requirements(job.spec), *own, *not_unfit(job)), kept)
+    return diagnoses.diagnose(amount, (*requirements(job.spec), *spread, *exclude_unfit_nodes(job)), reserved)
 
 
-def obstacles(job: Job, diagnoses: Diagnoses, kept: Kept = NOBODY) -> list[str]:
+def unschedulable_reasons(
+    job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap = NO_RESERVED_NODES
+) -> list[str]:
     """Say what keeps a job from starting on the nodes that are there, even if nothing else ran; nothing if it can."""
-    diagnosis = _diagnose(job, diagnoses, kept)
+    diagnosis = _diagnose(job, diagnoses, reserved)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
-    return causes_of(job, diagnosis) if diagnosis.able < needed else []
+    return describe_causes(job, diagnosis) if diagnosis.able < needed else []
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
     """Return the constraints that exclude nodes, without the one for unfit nodes, which are listed by name."""
-    unfit = {describe_missing(each) for each in not_unfit(job)}
+    unfit = {describe_missing(each) for each in exclude_unfit_nodes(job)}
     return tuple(sorted(pair for pair in diagnosis.excluded.items() if pair[0] not in unfit))
 
 
 def _placed(job: Job, index: int) -> PlacedTask:
     record, condition = job.tasks[index], job.conditions.get(index, NO_CONDITION)
-    more = describe_condition(condition)
-    reason = f"{record.reason}; {more}" if more else record.reason
-    return PlacedTask(index, record.node, record.state, reason, condition.doing)
+    detail = describe_condition(condition)
+    reason = f"{record.reason}; {detail}" if detail else record.reason
+    return PlacedTask(index, record.node, record.state, reason, condition.activity)
 
 
-def _where(job: Job, view: ClusterView, absence: Callable[[str], str]) -> str:
+def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Callable[[str], str]) -> str:
     """Say where the tasks are of a job none of whose tasks waits, and whether they are really there."""
     if job.finished:
-        return f"the job has finished: {job.state.value}{_worst(job)}"
+        return f"the job has finished: {job.state.value}{_describe_first_failure(job)}"
     live = list(islice(job.live, TASKS_SHOWN))
-    where = sorted({job.tasks[index].node for index in live})
-    if not where:
+    nodes = sorted({job.tasks[index].node for index in live})
+    if not nodes:
         return "all tasks have finished"
-    away = [f"{node} {why}" for node in where if (why := absence(node))]
-    asked = sorted({job.tasks[index].node for index in live if phase_of(job.tasks[index]) is Phase.ASKED})
-    silent = [f"{node} has not responded yet{_trouble(view, node)}" for node in asked if view.alive(node)]
-    return "; ".join([f"all tasks are placed on {', '.join(where)}{_frozen(job)}", *away, *silent])
+    unavailable = [f"{node} {reason}" for node in nodes if (reason := describe_unavailable(node))]
+    requested = sorted({job.tasks[index].node for index in live if phase_of(job.tasks[index]) is Phase.REQUESTED})
+    silent = [f"{node} has not responded yet{_fault_suffix(view, node)}" for node in requested if view.alive(node)]
+    return "; ".join([f"all tasks are placed on {', '.join(nodes)}{_describe_frozen(job)}", *unavailable, *silent])
 
 
-def _home_trouble(view: ClusterView) -> list[str]:
+def _home_fault(view: ClusterView) -> list[str]:
     """Say of the job's own home that others can't be asked from there."""
     me = view.get(view.me)
     off = me is not None and me.report is not None and me.report.clock_off_s
-    return [f"its home node, {view.me}, cannot contact other nodes{_trouble(view, view.me)}"] if off else []
+    return [f"its home node, {view.me}, cannot contact other nodes{_fault_suffix(view, view.me)}"] if off else []
 
 
-def _trouble(view: ClusterView, name: str) -> str:
+def _fault_suffix(view: ClusterView, name: str) -> str:
     node = view.get(name)
     return f": {node.report.trouble}" if node is not None and node.report is not None and node.report.trouble else ""
 
 
-def _frozen(job: Job) -> str:
+def _describe_frozen(job: Job) -> str:
     """Say how many tasks are frozen for higher tiers, and for which job one of them is."""
     frozen = [each for each in job.conditions.values() if each.frozen_for is not None]
     return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}" if frozen else ""
 
 
-def _worst(job: Job) -> str:
+def _describe_first_failure(job: Job) -> str:
     """Name the first task that did not succeed, and why."""
     bad = ((index, record) for index, record in job.unpacked.items() if record.state in (State.FAILED, State.LOST))
     index, record = next(bad, (0, None))
     return f"; task {index} on {record.node}: {record.reason}" if record is not None else ""
 
 
-def causes_of(job: Job, diagnosis: Diagnosis) -> list[str]:
+def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     """Say what keeps nodes from taking a task, and what else keeps one from being placed."""
     causes = [each.describe(diagnosis.nodes) for each in diagnosis.exhausted()]
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
     if job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
-        asks, able = f"the job needs {_nodes(job.spec.gang.nodes)} at once", diagnosis.able
+        needed, able = f"the job needs {_format_node_count(job.spec.gang.nodes)} at once", diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"
-        causes.append(f"{asks}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
+        causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
     if job.queue_status.quota:
         causes.append(describe_quota(job.queue_status.quota))
-    if job.queue_status.making_room:
-        causes.append(describe_making_room(job.queue_status.making_room))
-    if own := own_reasons(job):
-        causes += [each.text for each in own]
+    if job.queue_status.preempting_nodes:
+        causes.append(describe_preemption(job.queue_status.preempting_nodes))
+    if internal := self_imposed_reasons(job):
+        causes += [each.text for each in internal]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
-        causes.append(f"capacity is free on {_nodes(diagnosis.fitting)} now")
+        causes.append(f"capacity is free on {_format_node_count(diagnosis.fitting)} now")
     return causes
 
 
@@ -261,18 +263,18 @@ def _corresponding(job: Job) -> int:
 
 
 def describe_excluded(count: int, constraint: str) -> str:
-    return f"{_nodes(count)} excluded: {constraint}"
+    return f"{_format_node_count(count)} excluded: {constraint}"
 
 
 def describe_quota(quota: str) -> str:
     return f"the quota of {quota.replace('/', ' ', 1)} is exhausted"
 
 
-def describe_making_room(count: int) -> str:
-    return f"preempting lower-tier tasks on {_nodes(count)}"
+def describe_preemption(count: int) -> str:
+    return f"preempting lower-tier tasks on {_format_node_count(count)}"
 
 
-def _nodes(count: int) -> str:
+def _format_node_count(count: int) -> str:
     return f"{count} node{'s' * (count != 1)}"
 
 
@@ -286,16 +288,17 @@ def describe_condition(condition: Condition) -> str:
     """Return what users should know of it, in words; mostly nothing."""
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
-        whom = f"for job {condition.frozen_for.job} by preemption"
+        cause = f"for job {condition.frozen_for.job} by preemption"
         now = (
-            f"frozen {whom if condition.frozen_for.job != OWN_NEED else 'because its node is overloaded'} since {since}"
+            f"frozen {cause if condition.frozen_for.job != NODE_PRESSURE else 'because its node is overloaded'} since "
+            f"{since}"
         )
-        return "; previously ".join(filter(None, (now, describe_freezes(condition.stood))))
-    return condition.doing or describe_freezes(condition.stood)
+        return "; previously ".join(filter(None, (now, describe_freezes(condition.freeze_totals))))
+    return condition.activity or describe_freezes(condition.freeze_totals)
 
 
-def describe_freezes(stood: FreezeTotals | None) -> str:
+def describe_freezes(totals: FreezeTotals | None) -> str:
     """Return in words how often and how long something was frozen; nothing where it never was."""
-    if stood is None:
+    if totals is None:
         return ""
-    return f"frozen by preemption {stood.times} time{'s' * (stood.times != 1)}, for {stood.sum_s:.0f} s in total"
+    return f"frozen by preemption {totals.times} time{'s' * (totals.times != 1)}, for {totals.sum_s:.0f} s in total"

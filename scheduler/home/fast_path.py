@@ -10,16 +10,16 @@ from collections.abc import Mapping
 from math import inf
 
 from scheduler.core.effects import Effects
-from scheduler.core.report_interval import busy_s
+from scheduler.core.report_interval import busy_interval_s
 from scheduler.home.attempts import DEFAULT_OPTIONS
 from scheduler.home.gangs import Gangs
 from scheduler.home.jobs import Job
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
-from scheduler.home.task_actions import HomePart, TaskActions
+from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
-from scheduler.home.unfit_nodes import not_unfit
+from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import CONTENDED_S
 from scheduler.model.job import Constraint
 from scheduler.model.messages import BATCH_MAX
@@ -27,7 +27,7 @@ from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.reasons import chosen_by_policy
 
 
-class FastPath(HomePart):
+class FastPath(HomeComponent):
     def __init__(
         self, actions: TaskActions, queue_client: QueueClient, quotas: QuotaReporter, gangs: Gangs, ranges: HomeRanges
     ) -> None:
@@ -40,13 +40,13 @@ class FastPath(HomePart):
 
     def is_open(self, now: float) -> bool:
         """Whether to place by our own view: no job waits, and the view was not out of date a moment ago."""
-        return now >= self._contended_until_s and not self._queue_client.others_wait()
+        return now >= self._contended_until_s and not self._queue_client.has_waiting_jobs()
 
     def refused(self, now: float) -> None:
         """A node refused a task that fitted by our own view: the leader places tasks until newer reports must have
         arrived.
         """
-        self._contended_until_s = now + max(CONTENDED_S, busy_s(self._config, self._view.living))
+        self._contended_until_s = now + max(CONTENDED_S, busy_interval_s(self._config, self._view.alive_count))
 
     def place(self, fx: Effects, job: Job) -> None:
         """Ask nodes for as many of the job's tasks as find a place by our own view."""
@@ -57,29 +57,29 @@ class FastPath(HomePart):
             self._gangs.place_now(fx, job)
             return
         images = image_prefixes(job.spec.image_digest)
-        required = (*self._job_policy.constraints(job.spec, fx.now), *not_unfit(job))
-        if job.spec.placement.one_by_one:
+        required = (*self._job_policy.constraints(job.spec, fx.now), *exclude_unfit_nodes(job))
+        if job.spec.placement.depends_on_siblings:
             self._place_evenly(fx, job, required, count, images)
             return
-        places = self._view.place(job.spec.request, required, count, job.id, images)
-        why = self._why(job, required, places, images) if count == 1 and places else ""
-        all_slots = sum(places.values())
-        for node, slots in places.items():
-            reason = f"placed on {node} by its home node{why}"
+        placements = self._view.place(job.spec.request, required, count, job.id, images)
+        explanation = self._explain_choice(job, required, placements, images) if count == 1 and placements else ""
+        all_slots = sum(placements.values())
+        for node, slots in placements.items():
+            reason = f"placed on {node} by its home node{explanation}"
             self._ranges.fill(fx, job, node, min(slots, job.placeable), all_slots, reason, DEFAULT_OPTIONS)
             all_slots -= slots
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:
         """Ask one node for a task, unless there are others to be asked first."""
-        alone = not job.spec.placement.one_by_one and not self._quotas.demands(job)
-        if alone and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
-            self._task_actions.ask(fx, job, node, f"placed on {node} by its home node")
+        independent = not job.spec.placement.depends_on_siblings and not self._quotas.demands(job)
+        if independent and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
+            self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
 
-    def _why(
-        self, job: Job, required: tuple[Constraint, ...], places: Mapping[str, int], images: tuple[bytes, ...]
+    def _explain_choice(
+        self, job: Job, required: tuple[Constraint, ...], placements: Mapping[str, int], images: tuple[bytes, ...]
     ) -> str:
         """Explain the choice of the node of a single task, and which were the next best."""
-        others = self._view.runners_up(job.spec.request, required, job.id, images, places)
+        others = self._view.runners_up(job.spec.request, required, job.id, images, placements)
         return chosen_by_policy(self._config.policy, others, required)
 
     def _place_evenly(
@@ -88,9 +88,11 @@ class FastPath(HomePart):
         """One by one: where a task may go depends on where the job's others are."""
         topology_spread = TopologySpread(job, self._view)
         for _ in range(count):
-            places = self._view.place(job.spec.request, (*required, *topology_spread.constraints()), 1, job.id, images)
-            for node in places:
-                self._task_actions.ask(fx, job, node, f"placed on {node} by its home node")
+            placements = self._view.place(
+                job.spec.request, (*required, *topology_spread.constraints()), 1, job.id, images
+            )
+            for node in placements:
+                self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
                 topology_spread.add(node)
-            if not places:
+            if not placements:
                 return

@@ -20,14 +20,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from scheduler.core.effects import Effects
-from scheduler.home.attempts import AskOptions
+from scheduler.home.attempts import AdmitOptions
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Step, phase_of
-from scheduler.home.task_actions import HomePart, TaskActions
-from scheduler.home.unfit_nodes import not_unfit
+from scheduler.home.task_actions import HomeComponent, TaskActions
+from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
 from scheduler.model.job import OnLost
-from scheduler.model.messages import OrderDeclined, PlaceGang
+from scheduler.model.messages import DirectiveDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import first_unmet, fits
@@ -44,7 +44,7 @@ class _GangPlacement:
     """A gang on its way: `nodes` by position, `missing` the members that have not agreed (or, then, started) yet."""
 
     leader: str
-    options: AskOptions
+    options: AdmitOptions
     nodes: list[str]
     missing: dict[int, None]
     refused_by: dict[str, None] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class _GangPlacement:
     starting: bool = False
 
 
-class Gangs(HomePart):
+class Gangs(HomeComponent):
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions)
         self._placements: dict[int, _GangPlacement] = {}
@@ -66,25 +66,27 @@ class Gangs(HomePart):
         gang = _gang(job)
         nodes = self._choose(job, gang.nodes, ())
         if len(nodes) == gang.nodes:
-            self._begin(fx, job, nodes, "by its home node", "", AskOptions())
+            self._begin(fx, job, nodes, "by its home node", "", AdmitOptions())
 
-    def place_as_ordered(self, fx: Effects, job: Job, leader: str, order: PlaceGang) -> None:
-        if len(set(order.nodes)) != _gang(job).nodes:
-            fx.send(leader, OrderDeclined(order.epoch, order.go, 1))
+    def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
+        if len(set(directive.nodes)) != _gang(job).nodes:
+            fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
-        options = AskOptions(order.epoch, order.go, order.rank)
-        self._begin(fx, job, list(order.nodes), f"by queue leader {leader}{order.why}", leader, options)
+        options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
+        self._begin(fx, job, list(directive.nodes), f"by queue leader {leader}{directive.reason}", leader, options)
 
-    def _begin(self, fx: Effects, job: Job, nodes: list[str], whom: str, leader: str, options: AskOptions) -> None:
+    def _begin(
+        self, fx: Effects, job: Job, nodes: list[str], placed_by: str, leader: str, options: AdmitOptions
+    ) -> None:
         gang = _gang(job)
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         options = options._replace(reserve_s=reserve_s)
-        nodes = sorted(nodes, key=_numbered)  # as people list them: the first one has rank 0
+        nodes = sorted(nodes, key=_natural_sort_key)  # as people list them: the first one has rank 0
         self._placements[job.id] = _GangPlacement(leader, options, nodes, dict.fromkeys(range(gang.size)))
         self._timers.set(("gang_timeout", job.id), fx.now + AGREEMENT_SHARE * reserve_s)
         for node in nodes:
             for _ in range(gang.tasks_per_node):
-                self._task_actions.ask(fx, job, node, f"placed on {node} {whom}", options)
+                self._task_actions.request_attempt(fx, job, node, f"placed on {node} {placed_by}", options)
 
     # --- what nodes answer
 
@@ -94,7 +96,7 @@ class Gangs(HomePart):
         if state is None or state.starting:
             # A late answer to the first question: it must not silence the second.
             return
-        self._attempts.answered(node, id_)
+        self._attempts.on_response(node, id_)
         state.missing.pop(id_.index, None)
         if not state.missing:
             self._start(fx, job, state)
@@ -108,13 +110,13 @@ class Gangs(HomePart):
                 self.forget(job)
                 self._timeouts.pop(job.id, None)
 
-    def refused(self, fx: Effects, job: Job, indices: Sequence[int], why: str) -> None:
+    def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str) -> None:
         """A node did not take members: find it a substitute, or give all back."""
         state = self._placements.get(job.id)
         gang = _gang(job)
         if state is None or state.starting:
             # Others may have started, and even ended, already.
-            self.lost(fx, job, indices[0], why, may_restart(job, indices))
+            self.lost(fx, job, indices[0], reason, may_restart(job, indices))
             return
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []
@@ -122,21 +124,23 @@ class Gangs(HomePart):
         if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons:  # It may have been held meanwhile.
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
         if len(substitutes) < len(positions):
-            self._give_back(fx, job, why)
+            self._abort_placement(fx, job, reason)
             return
         state.replacements += 1
         for position, node in zip(positions, substitutes, strict=True):
-            self._replace(fx, job, state, position, node, why)
+            self._replace(fx, job, state, position, node, reason)
 
-    def _replace(self, fx: Effects, job: Job, state: _GangPlacement, position: int, node: str, why: str) -> None:
+    def _replace(self, fx: Effects, job: Job, state: _GangPlacement, position: int, node: str, reason: str) -> None:
         size = _gang(job).tasks_per_node
         for index in range(position * size, (position + 1) * size):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=why)
+            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=reason)
             job.retry_now(index)
         state.nodes[position] = node
         for _ in range(size):
-            id_ = self._task_actions.ask(fx, job, node, f"placed on {node} by its home node; {why}", state.options)
+            id_ = self._task_actions.request_attempt(
+                fx, job, node, f"placed on {node} by its home node; {reason}", state.options
+            )
             state.missing[id_.index] = None
 
     def _start(self, fx: Effects, job: Job, state: _GangPlacement) -> None:
@@ -146,7 +150,7 @@ class Gangs(HomePart):
         for index in job.live:
             state.missing[index] = None
             record = job.tasks[index]
-            self._attempts.ask_again(fx, AllocationId(job.id, index, record.attempt), record.node, options)
+            self._attempts.send_admit_request(fx, AllocationId(job.id, index, record.attempt), record.node, options)
 
     def on_gang_timeout(self, fx: Effects, job_id: int) -> None:
         """The nodes' reservations are nearly over, and not all have agreed."""
@@ -154,12 +158,12 @@ class Gangs(HomePart):
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
             silent = sorted({job.tasks[index].node for index in state.missing})
-            self._give_back(fx, job, f"timed out waiting for {', '.join(silent[:3])}")
+            self._abort_placement(fx, job, f"timed out waiting for {', '.join(silent[:3])}")
 
-    def _give_back(self, fx: Effects, job: Job, why: str) -> None:
+    def _abort_placement(self, fx: Effects, job: Job, reason: str) -> None:
         """Release all, and wait at the leader again."""
         job.refusals += 1
-        self._all_back(fx, job, why, self._task_actions.retry_pause_s(job))
+        self._requeue_all(fx, job, reason, self._task_actions.retry_pause_s(job))
 
     # --- ends
 
@@ -169,40 +173,42 @@ class Gangs(HomePart):
             self._task_actions.advance(fx, job, index, Step.SUCCEED, result=result)
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
-        elif result.error is not None and result.exit_code is None and may_retry and not job.ended_any:
+        elif result.error is not None and result.exit_code is None and may_retry and not job.has_finished_task:
             pause_s = min(self._config.restart_s * 2 ** min(job.tasks[index].tries, 30), self._config.restart_max_s)
-            self._all_back(fx, job, result.describe(), pause_s, {index: result})
+            self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
         else:
             self._task_actions.advance(fx, job, index, Step.FAIL, reason=result.describe(), result=result)
-            self._end_others(fx, job, f"rank {index} failed: {result.describe()}")
+            self._cancel_others(fx, job, f"rank {index} failed: {result.describe()}")
 
-    def lost(self, fx: Effects, job: Job, index: int, why: str, may_retry: bool, result: Result | None = None) -> None:
+    def lost(
+        self, fx: Effects, job: Job, index: int, reason: str, may_retry: bool, result: Result | None = None
+    ) -> None:
         """A member is lost with its node, or had to leave it; an end that is known to all can't be taken back."""
         if index not in job.live:
             return  # Another member of the same node was lost just before, and took this one along.
-        if may_retry and not job.ended_any:
-            self._all_back(fx, job, why, 0.0, {index: result})
+        if may_retry and not job.has_finished_task:
+            self._requeue_all(fx, job, reason, 0.0, {index: result})
         else:
-            self._task_actions.advance(fx, job, index, Step.LOSE, reason=why, result=result)
-            self._end_others(fx, job, f"rank {index} was lost: {why}")
+            self._task_actions.advance(fx, job, index, Step.LOSE, reason=reason, result=result)
+            self._cancel_others(fx, job, f"rank {index} was lost: {reason}")
 
     def forget(self, job: Job) -> None:
         if self._placements.pop(job.id, None) is not None:
             self._timers.cancel(("gang_timeout", job.id))
 
-    def _all_back(
-        self, fx: Effects, job: Job, why: str, pause_s: float, results: Mapping[int, Result | None] = NO_RESULTS
+    def _requeue_all(
+        self, fx: Effects, job: Job, reason: str, pause_s: float, results: Mapping[int, Result | None] = NO_RESULTS
     ) -> None:
         """Stop every live member; all wait for the next attempt together. `results`: of those that have ended."""
         state = self._placements.get(job.id)
         if state is not None and state.options.epoch and state.leader:
-            fx.send(state.leader, OrderDeclined(state.options.epoch, state.options.order, 1))
+            fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
-            asked = phase_of(job.tasks[index]) is Phase.ASKED
-            step = Step.REFUSE if asked else Step.RETRY
-            self._task_actions.advance(fx, job, index, step, reason=why, result=results.get(index))
+            requested = phase_of(job.tasks[index]) is Phase.REQUESTED
+            step = Step.REFUSE if requested else Step.RETRY
+            self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index))
             self._task_actions.retry_later(fx, job, index, pause_s)
 
     def _release_others(self, fx: Effects, job: Job, ended: int) -> None:
@@ -212,14 +218,14 @@ class Gangs(HomePart):
             self._stop(job, index)
             self._task_actions.advance(fx, job, index, Step.SUCCEED, reason=f"rank {ended} has finished")
 
-    def _end_others(self, fx: Effects, job: Job, why: str) -> None:
+    def _cancel_others(self, fx: Effects, job: Job, reason: str) -> None:
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=why)
+            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
         for index in job.clear_waiting():
             self._timers.cancel(("retry", (job.id, index)))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=why)
+            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
 
     # --- inside
 
@@ -227,10 +233,10 @@ class Gangs(HomePart):
         record = job.tasks[index]
         self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
 
-    def _choose(self, job: Job, count: int, without: Iterable[str]) -> list[str]:
+    def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
         """Choose up to `count` nodes from our own view, for a share of the gang each."""
         amount = job.spec.request * _gang(job).tasks_per_node
-        constraints, taken = (*requirements(job.spec), *not_unfit(job)), frozenset(without)
+        constraints, taken = (*requirements(job.spec), *exclude_unfit_nodes(job)), frozenset(exclude)
         candidates = [
             (self._view.sort_key(amount, node, job.id), node.name)
             for node in self._view.nodes()
@@ -254,7 +260,7 @@ def may_restart(job: Job, never_started: Sequence[int]) -> bool:
     return all(index in never_started for index in with_command)
 
 
-def _numbered(node: str) -> list[str | int]:
+def _natural_sort_key(node: str) -> list[str | int]:
     return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", node, flags=re.ASCII)]
 
 

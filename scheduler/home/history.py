@@ -65,7 +65,7 @@ def ended_tasks(
         for index in _indices(job, after[1] if job_id == after[0] else -1):
             if len(tasks) == count:
                 return tuple(tasks), (tasks[-1].job, tasks[-1].index)
-            tasks.append(_line(job, index))
+            tasks.append(_make_row(job, index))
     return tuple(tasks), None
 
 
@@ -73,7 +73,7 @@ def _indices(job: Job, after: int) -> Iterator[int]:
     return (i for i in sorted(job.tasks) if i > after and phase_of(job.tasks[i]) in FINAL)
 
 
-def _line(job: Job, index: int) -> EndedTask:
+def _make_row(job: Job, index: int) -> EndedTask:
     record, spec, task = job.record, job.spec, job.tasks[index]
     result = task.result or NEVER_RAN
     return EndedTask(

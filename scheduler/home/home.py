@@ -22,12 +22,12 @@ from scheduler.core.records import (
     TASKS,
     Rows,
     delete_task,
+    parse_task_key,
     put_job,
     put_task,
     read_table,
-    task_key,
 )
-from scheduler.home.attempts import AskOptions, Attempts
+from scheduler.home.attempts import AdmitOptions, Attempts
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs, may_restart
@@ -35,18 +35,18 @@ from scheduler.home.handover import Handovers
 from scheduler.home.intake import Intake
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
-from scheduler.home.jobs import Job, check_parts
-from scheduler.home.known_homes import ABSENCES, KnownHomes
+from scheduler.home.jobs import Job, check_range_count
+from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Step, phase_of
-from scheduler.home.node_responses import NodeAnswers
-from scheduler.home.notices import tell_job
+from scheduler.home.node_responses import NodeResponses
+from scheduler.home.notices import notify_job
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
 from scheduler.home.reserved_nodes import ReservedNodes
 from scheduler.home.restart_policy import RestartPolicy
-from scheduler.home.retention import JobRetention, readable
+from scheduler.home.retention import JobRetention, strip_newer_fields
 from scheduler.home.task_actions import TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
@@ -60,19 +60,19 @@ from scheduler.model.messages import (
     LeaseRequest,
     PlaceGang,
     PlaceTasks,
-    SingletonAnswer,
     SingletonQuery,
+    SingletonResponse,
     WatchedJobStatus,
 )
-from scheduler.model.notice import NoticeKind, phrase
-from scheduler.model.ranges import Ranges, joined
+from scheduler.model.notice import NoticeKind, format_notice_text
+from scheduler.model.ranges import Ranges, union_ranges
 from scheduler.model.task import AllocationId, TaskRecord
 from scheduler.model.validate import validate
 from scheduler.settings.quotas import charged_account
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 
-class Home(Part):
+class Home(Component):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self.jobs = self._jobs = JobTable()
@@ -103,10 +103,10 @@ class Home(Part):
         self.intake = Intake(
             shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids
         )
-        self.node_answers = NodeAnswers(
+        self.node_responses = NodeResponses(
             actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
         )
-        self._timers.handle(node_grace=self.on_node_grace_over, unanswered=self.on_unanswered_timer)
+        self._timers.handle(node_grace=self.on_node_grace_expired, unanswered=self.on_response_timeout)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
         self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired)
@@ -127,7 +127,7 @@ class Home(Part):
         self.intake.restore(fx, rows, unix_s)
         self.usage.restore(fx, rows, self._jobs)
         for key, task in read_table(rows, TASKS, TaskRecord).items():
-            job_id, index = task_key(key)
+            job_id, index = parse_task_key(key)
             if job_id in self._jobs:
                 self._jobs[job_id].put(index, task)
             else:
@@ -135,7 +135,7 @@ class Home(Part):
         self.ranges.restore(fx, rows)
         for job_id in sorted(self._jobs):
             self._resume(fx, self._jobs[job_id])
-        self.reserved_nodes.look(fx)
+        self.reserved_nodes.reconcile(fx)
 
     def _resume(self, fx: Effects, job: Job) -> None:
         job.resume()
@@ -144,11 +144,11 @@ class Home(Part):
         for index in job.live:
             record = job.tasks[index]
             id_ = AllocationId(job.id, index, record.attempt)
-            self.attempts.bind(fx, id_, record.node)
-            self.leases.assume(fx.now, id_)
+            self.attempts.rebind(fx, id_, record.node)
+            self.leases.assume_granted(fx.now, id_)
             if record.leaving:
                 self.attempts.stop(record.node, id_)
-            self._task_actions.watch(fx, record.node)
+            self._task_actions.start_grace_if_unreachable(fx, record.node)
 
     def on_begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
         """The ledger may not know all that it gave out: neither ids, nor attempts of the jobs that it has."""
@@ -157,47 +157,47 @@ class Home(Part):
             return
         known, began_s = frozenset(self._jobs), fx.now
 
-        def alone_from_s(job: Job) -> float:
+        def safe_start_s(job: Job) -> float:
             return self.leases.all_expired_at_s(began_s, job.spec.stop_grace_s) if job.id in known else -inf
 
-        self.eligibility.alone_from_s = alone_from_s
+        self.eligibility.safe_start_s = safe_start_s
         for job in self._jobs.values():
             if job.spec.gang is not None:
-                self._make_whole(fx, job)
+                self._repair_gang(fx, job)
             if job.spec.on_lost is OnLost.FAIL:
-                self._take_for_started(fx, job)
+                self._assume_admitted(fx, job)
             if job.spec.on_lost is OnLost.SINGLE and not job.finished:
-                if event.elsewhere:
+                if event.from_other_host:
                     self.eligibility.hold_restored(fx, job)
-                    tell_job(fx, job, NoticeKind.JOB_HELD, f"held: {MAY_RUN_ELSEWHERE}")
-                self._reviewed(fx, self.eligibility.review(fx, job))
+                    notify_job(fx, job, NoticeKind.JOB_HELD, f"held: {MAY_RUN_ELSEWHERE}")
+                self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def _may_run(self, job_id: int, now: float) -> bool:
         """Whether a job of a lost ledger may have tasks that run: their nodes end them after a while."""
         lost_s = self.job_ids.lost_s(job_id, self._job_policy.wall.unix_s(now))
         return lost_s is not None and lost_s < self._config.orphan_grace_s
 
-    def _take_for_started(self, fx: Effects, job: Job) -> None:
+    def _assume_admitted(self, fx: Effects, job: Job) -> None:
         """Attempts that were only asked for, by the ledger, may have run since, and must not start a second time."""
         for index in job.live:
-            if phase_of(job.tasks[index]) is Phase.ASKED:
+            if phase_of(job.tasks[index]) is Phase.REQUESTED:
                 record = msgspec.structs.replace(job.tasks[index], admitted=True)
                 job.put(index, record)
                 put_task(fx, job.id, index, record)
 
-    def _make_whole(self, fx: Effects, job: Job) -> None:
+    def _repair_gang(self, fx: Effects, job: Job) -> None:
         """Complete a gang that lost some rows: its tasks start together, and not again once one has ended."""
-        why = "part of the job's record was lost from the ledger"
-        if job.waiting and job.ended_any:
-            self._cancel(fx, job, why)
+        reason = "part of the job's record was lost from the ledger"
+        if job.waiting and job.has_finished_task:
+            self._cancel(fx, job, reason)
         elif job.waiting and job.live:
-            self.gangs.lost(fx, job, next(iter(job.live)), why, may_restart(job, ()))
+            self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, ()))
 
     # --- what users ask
 
     def on_settings(self, fx: Effects) -> None:
         self._review_unfinished(fx)
-        self.reserved_nodes.look(fx)
+        self.reserved_nodes.reconcile(fx)
 
     def on_suspensions(self, fx: Effects) -> None:
         """Hold the waiting jobs of suspended users, and release those of resumed users."""
@@ -208,41 +208,43 @@ class Home(Part):
         """What the cluster's settings say of jobs has changed."""
         for job in self._jobs.values():
             if not job.finished:
-                self._reviewed(fx, self.eligibility.review(fx, job))
+                self._on_reviewed(fx, self.eligibility.review(fx, job))
                 self.queue_client.resend(job)
 
     def on_hold_job(self, fx: Effects, event: HoldJob) -> None:
         """Keep a job from starting anything more; what runs goes on."""
         job = self.job(event.job_id)
-        self._reviewed(fx, self.eligibility.hold(fx, job, event))
+        self._on_reviewed(fx, self.eligibility.hold(fx, job, event))
         holder = "an operator" if event.operator else "its owner"
-        tell_job(fx, job, NoticeKind.JOB_HELD, f"held by {event.by or holder}", by=event.by, tasks=event.tasks)
+        notify_job(fx, job, NoticeKind.JOB_HELD, f"held by {event.by or holder}", by=event.by, tasks=event.tasks)
 
     def on_release_job(self, fx: Effects, event: ReleaseJob) -> None:
         job = self.job(event.job_id)
-        self._reviewed(fx, self.eligibility.release(fx, job, event))
-        tell_job(fx, job, NoticeKind.JOB_RELEASED, "released", by=event.by, tasks=event.tasks)
+        self._on_reviewed(fx, self.eligibility.release(fx, job, event))
+        notify_job(fx, job, NoticeKind.JOB_RELEASED, "released", by=event.by, tasks=event.tasks)
 
     def on_lease_request(self, fx: Effects, node: str, request: LeaseRequest) -> None:
         """May single attempts run on?"""
         jobs = self._jobs
         self.leases.on_lease_request(
-            fx, node, request, lambda id_: id_.job in jobs and jobs[id_.job].current(id_, node)
+            fx, node, request, lambda id_: id_.job in jobs and jobs[id_.job].is_current(id_, node)
         )
 
-    def on_other_job(self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonAnswer) -> None:
+    def on_dependency_message(
+        self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonResponse
+    ) -> None:
         for job in self.eligibility.on_message(fx, home, item):
-            self._reviewed(fx, job)
+            self._on_reviewed(fx, job)
 
     def on_singletons_timer(self, fx: Effects) -> None:
         for job in self.eligibility.singletons.on_timer(fx):
-            self._reviewed(fx, self.eligibility.review(fx, job))
+            self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def on_eligibility_timer(self, fx: Effects, job_id: int) -> None:
         if job_id in self._jobs:
-            self._reviewed(fx, self.eligibility.review(fx, self._jobs[job_id]))
+            self._on_reviewed(fx, self.eligibility.review(fx, self._jobs[job_id]))
 
-    def _reviewed(self, fx: Effects, job: Job) -> None:
+    def _on_reviewed(self, fx: Effects, job: Job) -> None:
         """What keeps a job from starting may have changed: if nothing does, it may be placed at once."""
         self._changed[job.id] = None
         fx.job_changed(job.id)
@@ -252,8 +254,8 @@ class Home(Part):
     def on_cancel_job(self, fx: Effects, event: CancelJob) -> None:
         """End everything of a job that has not ended, or some of its tasks; untouched ones cost nothing."""
         job = self.job(event.job_id)
-        chosen = job.places(event.tasks)
-        check_parts(joined(job.record.cancelled_tasks, chosen))
+        chosen = job.select_positions(event.tasks)
+        check_range_count(union_ranges(job.record.cancelled_tasks, chosen))
         self._cancel(fx, job, "cancelled", chosen, event.by)
 
     def on_withdraw_jobs(self, fx: Effects, event: WithdrawJobs) -> None:
@@ -263,34 +265,34 @@ class Home(Part):
             self.intake.free_key(job)
             self._cancel(fx, job, "the submission could not be written to the ledger")
 
-    def _cancel(self, fx: Effects, job: Job, why: str, chosen: Ranges = (), by: str = "") -> None:
+    def _cancel(self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "") -> None:
         """Only for the `chosen` places, if any are given."""
         if job.finished:
             return
-        job.cancel(why, self._wall.unix_s(fx.now), chosen)
+        job.cancel(reason, self._wall.unix_s(fx.now), chosen)
         if not chosen:
             self.gangs.forget(job)
         put_job(fx, job.record)
         indices = tuple((job.indices[first], job.indices[last]) for first, last in chosen)
-        tell_job(fx, job, NoticeKind.JOB_CANCELLED, _why_cancelled(why, by), by=by, tasks=indices)
+        notify_job(fx, job, NoticeKind.JOB_CANCELLED, _cancellation_text(reason, by), by=by, tasks=indices)
         self._changed[job.id] = None
         fx.job_changed(job.id)
         for index in job.clear_waiting(chosen):
             self._timers.cancel(("retry", (job.id, index)))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=why)
+            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
         for index in job.live_among(chosen):
             record = job.tasks[index]
             self.attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=why)
+            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
 
     def _cancel_impossible(self, fx: Effects) -> None:
         """Cancel what can never start, or the tasks of it that can't."""
-        for job_id, why in self.eligibility.to_cancel():
+        for job_id, reason in self.eligibility.pop_cancellations():
             job = self._jobs[job_id]
             if not job.waits_per_task or job.pending_reasons:
-                self._cancel(fx, job, why)
+                self._cancel(fx, job, reason)
             else:
-                self._cancel(fx, job, why, job.never_released)
+                self._cancel(fx, job, reason, job.never_released)
 
     def on_update_job(self, fx: Effects, event: UpdateJob) -> int:
         """Change limits of what runs, and of the job; returns the change's revision. Raises before anything changed."""
@@ -298,37 +300,42 @@ class Home(Part):
         validate(event.spec)
         self.eligibility.check_change(job, event.spec)
         if event.spec.queueing.partition != (former := job.spec.queueing.partition):
-            event = msgspec.structs.replace(event, spec=self._job_policy.moved(job.record.owner, event.spec, former))
+            event = msgspec.structs.replace(
+                event, spec=self._job_policy.change_partition(job.record.owner, event.spec, former)
+            )
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
         revision = self.updates.on_update_job(fx, job, event)
-        tell_job(fx, job, NoticeKind.JOB_CHANGED, "limits updated", by=event.by, tasks=event.tasks)
+        notify_job(fx, job, NoticeKind.JOB_CHANGED, "limits updated", by=event.by, tasks=event.tasks)
         return revision
 
     def _replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> None:
         """Take another spec for what comes; what waits is queued anew with it."""
         self.queue_client.remove(job.id)
         job.queue_status.wanted = -1
-        self._reviewed(fx, self.eligibility.respecify(fx, job, spec))
+        self._on_reviewed(fx, self.eligibility.replace_spec(fx, job, spec))
 
     # --- what the leader orders
 
-    def on_place_tasks(self, fx: Effects, leader: str, order: PlaceTasks) -> None:
-        count = self.queue_client.accept_order(fx, leader, order)
-        job = self._jobs.get(order.job)
+    def on_place_tasks(self, fx: Effects, leader: str, directive: PlaceTasks) -> None:
+        count = self.queue_client.accept_directive(fx, leader, directive)
+        job = self._jobs.get(directive.job)
         if job is None or not count:
             return
-        slots, options = self._allowed(fx, job, leader, order, count), AskOptions(order.epoch, order.go, order.rank)
-        reason = f"placed on {order.node} by queue leader {leader}{order.why}"
-        self.ranges.fill(fx, job, order.node, slots, slots * self._view.living, reason, options)
-        self.queue_client.order_done(job)
+        slots, options = (
+            self._allowed(fx, job, leader, directive, count),
+            AdmitOptions(directive.epoch, directive.directive_id, directive.rank),
+        )
+        reason = f"placed on {directive.node} by queue leader {leader}{directive.reason}"
+        self.ranges.fill(fx, job, directive.node, slots, slots * self._view.alive_count, reason, options)
+        self.queue_client.directive_done(job)
 
-    def on_place_gang(self, fx: Effects, leader: str, order: PlaceGang) -> None:
-        count = self.queue_client.accept_order(fx, leader, order)
-        job = self._jobs.get(order.job)
+    def on_place_gang(self, fx: Effects, leader: str, directive: PlaceGang) -> None:
+        count = self.queue_client.accept_directive(fx, leader, directive)
+        job = self._jobs.get(directive.job)
         if job is not None and count:
-            self.gangs.place_as_ordered(fx, job, leader, order)
-            self.queue_client.order_done(job)
+            self.gangs.place_as_directed(fx, job, leader, directive)
+            self.queue_client.directive_done(job)
 
     # --- members and timers
 
@@ -348,7 +355,7 @@ class Home(Part):
         self.leases.reinstate(self.attempts.on_node(node))
         self._timers.cancel(("node_grace", node))
 
-    def on_node_away(self, fx: Effects, node: str, grace_s: float) -> None:
+    def on_node_unreachable(self, fx: Effects, node: str, grace_s: float) -> None:
         """The host is unreachable or has left: after the grace period its tasks go elsewhere."""
         self._timers.set(("node_grace", node), fx.now + grace_s)
 
@@ -356,7 +363,7 @@ class Home(Part):
         """The node is forgotten: attempts still bound to it are lost now."""
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
-        self.on_node_grace_over(fx, node)
+        self.on_node_grace_expired(fx, node)
         self.attempts.on_forgotten(node)
 
     def on_home_changed(self, fx: Effects, node: str) -> None:
@@ -364,7 +371,7 @@ class Home(Part):
         for job_id in self.eligibility.job_watches.waiting_for(self._view.number_of(node)):
             self.eligibility.review(fx, self._jobs[job_id])
 
-    def on_node_grace_over(self, fx: Effects, node: str) -> None:
+    def on_node_grace_expired(self, fx: Effects, node: str) -> None:
         """The grace period is over: fence what runs there and try elsewhere."""
         if self._view.alive(node):
             return
@@ -373,11 +380,11 @@ class Home(Part):
         for id_ in self.attempts.on_node(node):
             self._restarts.attempt_lost(fx, self._jobs[id_.job], id_.index, f"node {node} failed")
 
-    def on_unanswered_timer(self, fx: Effects, node: str) -> None:
+    def on_response_timeout(self, fx: Effects, node: str) -> None:
         """A node does not answer: others are asked, unless the job may not be started twice."""
-        for id_ in self.attempts.unanswered(fx, node):
+        for id_ in self.attempts.overdue_requests(fx, node):
             job = self._jobs[id_.job]
-            if job.current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
+            if job.is_current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
                 self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
                 self.attempts.stop(node, id_)
 
@@ -388,16 +395,16 @@ class Home(Part):
             self._unfit_nodes.on_timer(fx, job)
             self._changed[job_id] = None
 
-    def absence(self, job: Job, node: str, now: float) -> str:
+    def describe_unavailable(self, job: Job, node: str, now: float) -> str:
         """Say what keeps a node from answering, and what becomes of a job's tasks there; "" while it does."""
-        absence = ABSENCES.get(self._view.membership(node))
-        if absence is None:
+        status = UNAVAILABLE_REASONS.get(self._view.membership(node))
+        if status is None:
             return ""
         due_s = self._timers.due_s(("node_grace", node))
         if due_s is None:
-            return absence
-        then = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"
-        return f"{absence}; its tasks {then}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
+            return status
+        consequence = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"
+        return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
         """The last lease that a lost attempt may have had has passed."""
@@ -405,10 +412,10 @@ class Home(Part):
         if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
             self._restarts.attempt_lost(fx, job, id_.index, job.tasks[id_.index].reason)
 
-    def on_retry_timer(self, fx: Effects, which: tuple[int, int]) -> None:
-        job_id, index = which
+    def on_retry_timer(self, fx: Effects, task: tuple[int, int]) -> None:
+        job_id, index = task
         job = self._jobs.get(job_id)
-        if job is not None and job.delayed(index):
+        if job is not None and job.is_delayed(index):
             job.retry_now(index)
             self._changed[job_id] = None
 
@@ -436,8 +443,8 @@ class Home(Part):
             self.eligibility.changed(fx, job)
             if job.finished:
                 self.eligibility.leave(fx, job)
-                self.intake.backlog.leave(job.id, job.record.owner)
-                if (spec := readable(job.spec)) is not job.spec:
+                self.intake.backlog.remove(job.id, job.record.owner)
+                if (spec := strip_newer_fields(job.spec)) is not job.spec:
                     job.record = msgspec.structs.replace(job.record, spec=spec)
                     put_job(fx, job.record)
                 for surplus in self._retention.add(job):
@@ -449,13 +456,13 @@ class Home(Part):
 
     # --- placing
 
-    def _allowed(self, fx: Effects, job: Job, leader: str, order: PlaceTasks, count: int) -> int:
+    def _allowed(self, fx: Effects, job: Job, leader: str, directive: PlaceTasks, count: int) -> int:
         """Return how many of the tasks ordered the job's own rules allow there, and decline the others."""
-        if not job.spec.placement.one_by_one:
+        if not job.spec.placement.depends_on_siblings:
             return count
-        allowed = TopologySpread(job, self._view).allowed_on(order.node, count)
+        allowed = TopologySpread(job, self._view).allowed_on(directive.node, count)
         if allowed < count:
-            self.queue_client.decline(fx, leader, order, count - allowed)
+            self.queue_client.decline(fx, leader, directive, count - allowed)
             if not allowed:
                 # The leader did not know the result of its earlier order, and must not repeat this one at once for
                 # ever.
@@ -475,6 +482,6 @@ class Home(Part):
         self.intake.forget(fx, job)
 
 
-def _why_cancelled(why: str, by: str) -> str:
+def _cancellation_text(reason: str, by: str) -> str:
     """Name the user who cancelled, or else the reason."""
-    return f"cancelled by {by}" if by else phrase("cancelled", why.removeprefix("cancelled"))
+    return f"cancelled by {by}" if by else format_notice_text("cancelled", reason.removeprefix("cancelled"))

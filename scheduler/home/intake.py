@@ -18,15 +18,15 @@ from scheduler.home.fast_path import FastPath
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.notices import tell_submitted
+from scheduler.home.notices import notify_submitted
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.user_holds import OWNER
-from scheduler.model.errors import InvalidSpec, NotPossible, Overloaded
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
 from scheduler.model.spec.script import SENT_BYTES_MAX
 from scheduler.model.validate import validate
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 
 class IdempotencyKeys:
@@ -44,7 +44,7 @@ class IdempotencyKeys:
         if job is None:
             return None
         if (job.spec.words, job.spec.name, job.spec.array) != (event.spec.words, event.spec.name, event.spec.array):
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"The idempotency key {event.key!r} was already used for a different submission, job {job.id}. "
                 "Use a new key."
             )
@@ -61,7 +61,7 @@ class IdempotencyKeys:
         self._jobs.pop((job.record.owner, job.record.key), None)
 
 
-class Intake(Part):
+class Intake(Component):
     """For one home: adds new jobs to its `jobs`, and to `changed`, which is reviewed at the end of the event."""
 
     def __init__(
@@ -93,13 +93,13 @@ class Intake(Part):
         self._job_ids.restore(rows)
         for record in read_table(rows, JOBS, JobRecord).values():
             job = Job(record, fx.now - max(0.0, unix_s - record.submitted_unix_s))
-            self._remember(job, len(rows[JOBS][str(record.id)]))
+            self._register(job, len(rows[JOBS][str(record.id)]))
 
     def forget(self, fx: Effects, job: Job) -> None:
         """A job is dropped; its id is never given again."""
         self.idempotency_keys.forget(job)
-        self._script_bytes -= _large_script(job.spec)
-        self._job_ids.remember(fx)
+        self._script_bytes -= _large_script_size(job.spec)
+        self._job_ids.save_sequence(fx)
 
     def free_key(self, job: Job) -> None:
         """Let the key that a job's client gave it name another one."""
@@ -108,8 +108,12 @@ class Intake(Part):
 
     def on_submit_job(self, fx: Effects, event: SubmitJob) -> int:
         """Take a job and place what can be placed at once; returns its id. Raises before anything changed."""
-        checked = self.check(event)
-        return checked if isinstance(checked, int) else self._take(fx, event, checked)
+        validate_submission = self.check(event)
+        return (
+            validate_submission
+            if isinstance(validate_submission, int)
+            else self._accept(fx, event, validate_submission)
+        )
 
     def check(self, event: SubmitJob) -> JobSpec | int:
         """Run all checks of `on_submit_job` without changing anything.
@@ -120,63 +124,63 @@ class Intake(Part):
         if known is not None:
             return known
         self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
-        spec = self.checked(event)
+        spec = self.validate_submission(event)
         self.backlog.check(event.owner, 1, self._size)
         return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
         """Take jobs of one owner, all or none, each as if it came by itself; returns their ids."""
         return [
-            each if isinstance(each, int) else self._take(fx, event, each)
+            each if isinstance(each, int) else self._accept(fx, event, each)
             for event, each in zip(events, self.check_all(events), strict=True)
         ]
 
     def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:
         """Run all checks of `on_submit_jobs` without changing anything, and return what `check` would for each job."""
         known = [self.idempotency_keys.find(event) for event in events]
-        owner, coming, size = events[0].owner if events else "", known.count(None), 0
-        if coming:
-            self._job_policy.check_count(owner, self.backlog.count(owner), coming)
-            self.backlog.check(owner, coming, 0)
+        owner, incoming, size = events[0].owner if events else "", known.count(None), 0
+        if incoming:
+            self._job_policy.check_count(owner, self.backlog.count(owner), incoming)
+            self.backlog.check(owner, incoming, 0)
         taken: list[JobSpec | int] = []
         for position, (event, id_) in enumerate(zip(events, known, strict=True)):
             try:
-                taken.append(self.checked(event) if id_ is None else id_)
+                taken.append(self.validate_submission(event) if id_ is None else id_)
                 size += self._size if id_ is None else 0
             except InvalidSpec as error:
                 raise InvalidSpec(f"[{position}].{error.field}", error.value, error.expected) from None
-        if coming:
-            self.backlog.check(owner, coming, size)
+        if incoming:
+            self.backlog.check(owner, incoming, size)
         return taken
 
-    def checked(self, event: SubmitJob) -> JobSpec:
+    def validate_submission(self, event: SubmitJob) -> JobSpec:
         """Return the spec as it is to be queued, or raise why it can't be taken."""
         self._size = validate(event.spec, self._valid)
         self._valid = event.spec if event.spec.script is None else None
-        self._check_room_for_script(event.spec)
+        self._check_script_quota(event.spec)
         self._eligibility.check(event.owner, event.spec.queueing.after)
         return self._job_policy.apply(event.owner, event.spec, event.unix_s)
 
-    def _check_room_for_script(self, spec: JobSpec) -> None:
-        size = _large_script(spec)
+    def _check_script_quota(self, spec: JobSpec) -> None:
+        size = _large_script_size(spec)
         if size and size + self._script_bytes > self._config.scripts_bytes_max:
-            room = self._config.scripts_bytes_max >> 20
+            limit_mib = self._config.scripts_bytes_max >> 20
             raise Overloaded(
-                f"This node has reached its limit of {room} MiB of large scripts (scripts_bytes_max). "
+                f"This node has reached its limit of {limit_mib} MiB of large scripts (scripts_bytes_max). "
                 "Submit through another node."
             )
 
-    def _take(self, fx: Effects, event: SubmitJob, spec: JobSpec) -> int:
+    def _accept(self, fx: Effects, event: SubmitJob, spec: JobSpec) -> int:
         fx.count(Count.SUBMISSION)
-        job_id = self._job_ids.take()
+        job_id = self._job_ids.allocate()
         if spec.array is not None:
             spec = msgspec.structs.replace(spec, array=self._with_ids(fx, spec.array, event.unix_s))
         held = OWNER if event.spec.queueing.hold else ""
         record = JobRecord(job_id, event.owner, spec, event.unix_s, key=event.key, held=held)
         job = Job(record, fx.now)
         fast = self._fast_path.is_open(fx.now)
-        self._remember(job, put_job(fx, record))
-        tell_submitted(fx, job)
+        self._register(job, put_job(fx, record))
+        notify_submitted(fx, job)
         self._eligibility.enter(fx, job)
         self._changed[job.id] = None
         if fast:
@@ -188,19 +192,19 @@ class Intake(Part):
 
     def _with_ids(self, fx: Effects, array: ArrayRange, unix_s: float) -> ArrayRange:
         """Give the elements of the newest job ids of their own."""
-        taken = self._job_ids.take_for_elements(len(array) - 1, unix_s)
-        if taken:
-            self._job_ids.remember(fx)
-        return msgspec.structs.replace(array, elements_have_ids=taken)
+        has_ids = self._job_ids.reserve_element_ids(len(array) - 1, unix_s)
+        if has_ids:
+            self._job_ids.save_sequence(fx)
+        return msgspec.structs.replace(array, elements_have_ids=has_ids)
 
-    def _remember(self, job: Job, size: int) -> None:
+    def _register(self, job: Job, size: int) -> None:
         self._jobs.add(job)
-        self.backlog.enter(job.id, job.record.owner, size)
-        self._script_bytes += _large_script(job.spec)
+        self.backlog.add(job.id, job.record.owner, size)
+        self._script_bytes += _large_script_size(job.spec)
         self.idempotency_keys.remember(job)
 
 
-def _large_script(spec: JobSpec) -> int:
+def _large_script_size(spec: JobSpec) -> int:
     """How many characters it has, if that is worth counting."""
     size = len(spec.script.text) if spec.script is not None else 0
     return size if size > SENT_BYTES_MAX else 0

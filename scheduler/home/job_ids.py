@@ -35,8 +35,8 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
     timelines, newest = stored_timelines(rows), last_number(rows)
     number = number or newest
     newest_id = max((job for job in map(int, rows.get(JOBS, ())) if home_number(job) == number), default=0)
-    noted = get_meta_number(rows, "sequence") if number == newest else 0
-    return max(split_job_id(newest_id)[0], noted, *(each.last for each in timelines if each.number == number))
+    stored = get_meta_number(rows, "sequence") if number == newest else 0
+    return max(split_job_id(newest_id)[0], stored, *(each.last for each in timelines if each.number == number))
 
 
 def stored_timelines(rows: Rows) -> Timelines:
@@ -66,12 +66,12 @@ class JobIds:
         self._sequence = last_sequence(rows)
         self.timelines = stored_timelines(rows)
 
-    def take(self) -> int:
+    def allocate(self) -> int:
         """Return an id that nobody had before."""
         self._sequence += 1
         return make_job_id(self._sequence, self._number)
 
-    def take_for_elements(self, count: int, unix_s: float) -> bool:
+    def reserve_element_ids(self, count: int, unix_s: float) -> bool:
         """Take the ids that follow the last one, for an array's elements; False if they can't have ids.
 
         A timeline that begins later must not give them out again, and an array may have more than the time has: that
@@ -82,7 +82,7 @@ class JobIds:
         self._sequence += count
         return True
 
-    def remember(self, fx: Effects) -> None:
+    def save_sequence(self, fx: Effects) -> None:
         """Store how far ids are given out, if the jobs' rows don't show it: when a job is dropped, or an array has many
         ids.
         """
@@ -92,17 +92,17 @@ class JobIds:
         """Return the timeline that gave out an id of this ledger, for nodes that keep something of the job."""
         return timeline_of(self.timelines, job_id) or ""
 
-    def gave_out(self, job_id: int) -> bool:
+    def has_issued(self, job_id: int) -> bool:
         """Whether this ledger gave out this id, or can't tell."""
         if not self.timelines:
             return home_number(job_id) == self._number
         sequence, number = split_job_id(job_id)
-        given = number != self._number or sequence <= self._sequence
-        return given and timeline_of(self.timelines, job_id) is not None
+        issued = number != self._number or sequence <= self._sequence
+        return issued and timeline_of(self.timelines, job_id) is not None
 
     def lost_s(self, job_id: int, unix_s: float) -> float | None:
         """Return for how long the ledger of this id has been lost; None if it is not, or nobody gave it out."""
-        if not self.timelines or self.gave_out(job_id) or self.timelines[0].first == 1:
+        if not self.timelines or self.has_issued(job_id) or self.timelines[0].first == 1:
             return None
         first = self.timelines[0].first
         return unix_s - unix_s_of(first, self._number) if split_job_id(job_id)[0] < first else None
@@ -123,5 +123,5 @@ class JobIds:
         self._last_number = self._number
         fx.put(META, TIMELINES, msgspec.json.encode(self.timelines))
         fx.delete(META, MAY_LACK_COMMITS)
-        self.remember(fx)
+        self.save_sequence(fx)
         fx.act(TimelinesChanged(self.timelines))

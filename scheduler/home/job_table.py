@@ -6,7 +6,7 @@ from bisect import bisect_right, insort
 from collections import defaultdict
 
 from scheduler.home.jobs import Job
-from scheduler.model.job_id import home_number, ids_after
+from scheduler.model.job_id import home_number, sequence_distance
 
 
 class JobTable(dict[int, Job]):
@@ -29,7 +29,7 @@ class JobTable(dict[int, Job]):
             del ids[bisect_right(ids, job_id) - 1]
         return job
 
-    def named(self, id_: int) -> tuple[Job, int | None] | None:
+    def resolve(self, id_: int) -> tuple[Job, int | None] | None:
         """Return the job with this id and None, or the array that has an element with it, and the element's index."""
         if (job := self.get(id_)) is not None:
             return job, None
@@ -37,8 +37,8 @@ class JobTable(dict[int, Job]):
         if not (before := bisect_right(ids, id_)):
             return None
         array = self[ids[before - 1]]
-        place = ids_after(array.id, id_) - 1
-        return (array, array.indices[place]) if place < len(array.indices) - 1 else None
+        position = sequence_distance(array.id, id_) - 1
+        return (array, array.indices[position]) if position < len(array.indices) - 1 else None
 
 
 def _has_elements(job: Job) -> bool:

@@ -19,12 +19,12 @@ from scheduler.home.jobs import Job
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
 from scheduler.model.ranges import Ranges
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 STATUS_DELAY_S = 0.02
 STATUS_DELAY_PER_TASK_S = 1e-5
 NOTHING_YET = -1
-Asked = tuple[int, str]
+WatchKey = tuple[int, str]
 """A job, and the owner of those that wait for it."""
 
 
@@ -39,16 +39,16 @@ class _WatchedJob:
     sent: tuple[bool, int, int] = (False, 0, 0)
 
 
-class JobWatches(Part):
+class JobWatches(Component):
     """Both sides; `jobs` are the home's, read only here."""
 
     def __init__(self, shared: Shared, jobs: JobTable) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._watched: dict[int, _WatchedJob] = {}
-        self._dependents: dict[Asked, dict[int, bool]] = {}
-        self._progress: dict[Asked, JobProgress] = {}
-        self._open: dict[Asked, int] = {}
+        self._dependents: dict[WatchKey, dict[int, bool]] = {}
+        self._progress: dict[WatchKey, JobProgress] = {}
+        self._open: dict[WatchKey, int] = {}
         self.may_run: Callable[[int, float], bool] = lambda _job, _now: False
         """Whether a job that is not known here may run all the same: of a ledger that was lost."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
@@ -65,24 +65,24 @@ class JobWatches(Part):
 
     def watch(self, fx: Effects, job_id: int, dependent: int, *, task_by_task: bool) -> None:
         """Ask for the status of `job_id`, for `dependent`."""
-        asked = job_id, self._jobs[dependent].record.owner
-        self._dependents.setdefault(asked, {})[dependent] = task_by_task
-        self._open[asked] = NOTHING_YET
+        key = job_id, self._jobs[dependent].record.owner
+        self._dependents.setdefault(key, {})[dependent] = task_by_task
+        self._open[key] = NOTHING_YET
         if self._view.home_of(job_id) == self._me:
-            named = self._own(*asked)
-            self._progress[asked] = JobProgress(False) if named is None else _progress(*named, fx.now)
-        self._ask(fx, [asked])
+            resolved = self._resolve_for_owner(*key)
+            self._progress[key] = JobProgress(False) if resolved is None else _progress(*resolved, fx.now)
+        self._poll(fx, [key])
         self._timers.set_if_unset(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def unwatch(self, job_id: int, owner: str, dependent: int) -> None:
         """The dependent does not care any more."""
-        asked = job_id, owner
-        dependents = self._dependents.get(asked, {})
+        key = job_id, owner
+        dependents = self._dependents.get(key, {})
         dependents.pop(dependent, None)
         if not dependents:
-            self._dependents.pop(asked, None)
-            self._progress.pop(asked, None)
-            self._open.pop(asked, None)
+            self._dependents.pop(key, None)
+            self._progress.pop(key, None)
+            self._open.pop(key, None)
 
     def on_watched_job_status(self, fx: Effects, sender: str, status: WatchedJobStatus) -> list[int]:
         """Take in facts from the job's own home; return the jobs here that wait for it."""
@@ -92,66 +92,66 @@ class JobWatches(Part):
         owners = (
             [status.owner] if status.owner else [owner for job_id, owner in self._dependents if job_id == status.job]
         )
-        return [each for owner in owners for each in self._take_in(fx, (status.job, owner), status)]
+        return [each for owner in owners for each in self._merge_status(fx, (status.job, owner), status)]
 
-    def _take_in(self, fx: Effects, asked: Asked, status: WatchedJobStatus) -> list[int]:
-        if asked not in self._dependents:
+    def _merge_status(self, fx: Effects, key: WatchKey, status: WatchedJobStatus) -> list[int]:
+        if key not in self._dependents:
             return []
         begun_s = fx.now - status.begun_ago_s if status.begun_ago_s >= 0 else None
         newer = JobProgress(status.known, begun_s, status.ended, status.succeeded)
-        self._progress.setdefault(asked, JobProgress()).merge(newer)
-        if newer.is_final and self._open.get(asked) == status.past:
+        self._progress.setdefault(key, JobProgress()).merge(newer)
+        if newer.is_final and self._open.get(key) == status.past:
             if status.more:
-                self._open[asked] = status.ranges[-1][1]
-                self._ask(fx, [asked])
+                self._open[key] = status.ranges[-1][1]
+                self._poll(fx, [key])
             else:
-                del self._open[asked]
-        return list(self._dependents[asked])
+                del self._open[key]
+        return list(self._dependents[key])
 
     def on_watches_timer(self, fx: Effects) -> None:
         """Ask again about jobs whose status may still change, some at a time, the longest not asked first."""
         due = list(islice(self._open, self._config.window))
-        for asked in due:
-            self._open[asked] = self._open.pop(asked)
-        self._ask(fx, due)
+        for key in due:
+            self._open[key] = self._open.pop(key)
+        self._poll(fx, due)
         if self._open:
             self._timers.set(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def waiting_for(self, number: int) -> list[int]:
         """Return the jobs here that wait for news of jobs with this home's number."""
-        watched = [asked for asked in self._open if home_number(asked[0]) == number]
-        return list({dependent: None for asked in watched for dependent in self._dependents[asked]})
+        watched = [key for key in self._open if home_number(key[0]) == number]
+        return list({dependent: None for key in watched for dependent in self._dependents[key]})
 
     def on_up(self, fx: Effects, node: str) -> None:
         """A home is back. Its jobs may have changed, and it has forgotten which homes watch them."""
-        self._ask(fx, [asked for asked in self._open if self._view.home_of(asked[0]) == node])
+        self._poll(fx, [key for key in self._open if self._view.home_of(key[0]) == node])
 
-    def _ask(self, fx: Effects, all_asked: list[Asked]) -> None:
-        for asked in all_asked:
-            home = self._view.home_of(asked[0])
+    def _poll(self, fx: Effects, keys: list[WatchKey]) -> None:
+        for key in keys:
+            home = self._view.home_of(key[0])
             if home is not None and self._view.alive(home):
-                task_by_task = any(self._dependents[asked].values())
-                fx.send(home, WatchJob(*asked, task_by_task, self._open[asked]))
+                task_by_task = any(self._dependents[key].values())
+                fx.send(home, WatchJob(*key, task_by_task, self._open[key]))
 
     # --- the watched side
 
     def on_watch_job(self, fx: Effects, home: str, watch: WatchJob) -> None:
         """Answer now, and again when it changes. Another owner's job looks like one that does not exist."""
-        named = self._own(watch.job, watch.owner)
-        if named is None:
+        resolved = self._resolve_for_owner(watch.job, watch.owner)
+        if resolved is None:
             if not self.may_run(watch.job, fx.now):
                 fx.send(home, WatchedJobStatus(watch.job, False, owner=watch.owner))
             return
-        job = named[0]
+        job = resolved[0]
         if not job.finished:
-            watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._sendable(job)))
+            watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes[home, watch.job] = watch.task_by_task
-        self._send(fx, watch.job, named, home, watch.task_by_task, watch.past)
+        self._send(fx, watch.job, resolved, home, watch.task_by_task, watch.past)
 
     def job_changed(self, fx: Effects, job: Job) -> None:
         """A job of this home changed: send its status to the homes that watch it, at once if it ended."""
         watched = self._watched.get(job.id)
-        if watched is None or (watched.sent == self._sendable(job) and not job.finished):
+        if watched is None or (watched.sent == self._status_fingerprint(job) and not job.finished):
             return
         if job.finished:
             self._timers.cancel(("watched_job", job.id))
@@ -165,35 +165,35 @@ class JobWatches(Part):
         job, watched = self._jobs.get(job_id), self._watched.get(job_id)
         if job is None or watched is None:
             return
-        watched.sent = self._sendable(job)
-        for (home, asked), task_by_task in watched.homes.items():
-            if (named := self._jobs.named(asked)) is not None:
-                self._send(fx, asked, named, home, task_by_task)
+        watched.sent = self._status_fingerprint(job)
+        for (home, watched_id), task_by_task in watched.homes.items():
+            if (resolved := self._jobs.resolve(watched_id)) is not None:
+                self._send(fx, watched_id, resolved, home, task_by_task)
 
-    def _own(self, id_: int, owner: str) -> tuple[Job, int | None] | None:
-        named = self._jobs.named(id_)
-        return named if named is not None and named[0].record.owner == owner else None
+    def _resolve_for_owner(self, id_: int, owner: str) -> tuple[Job, int | None] | None:
+        resolved = self._jobs.resolve(id_)
+        return resolved if resolved is not None and resolved[0].record.owner == owner else None
 
     @staticmethod
-    def _sendable(job: Job) -> tuple[bool, int, int]:
+    def _status_fingerprint(job: Job) -> tuple[bool, int, int]:
         return job.begun_s is not None, job.succeeded_count, len(job.tasks) - len(job.live)
 
     @staticmethod
     def _send(
         fx: Effects,
-        asked: int,
-        named: tuple[Job, int | None],
+        watched_id: int,
+        resolved: tuple[Job, int | None],
         home: str,
         task_by_task: bool,
         past: int = NOTHING_YET,
     ) -> None:
         """One page: an asker that wants the next one names the last index it has."""
-        job, progress = named[0], _progress(*named, fx.now)
+        job, progress = resolved[0], _progress(*resolved, fx.now)
         ago_s = -1.0 if progress.begun_s is None else max(0.0, fx.now - progress.begun_s)
         ranges: Ranges = succeeded_ranges(job, past) if task_by_task else ()
         page, more = ranges[:BATCH_MAX], len(ranges) > BATCH_MAX
         status = WatchedJobStatus(
-            asked, True, ago_s, progress.ended, progress.succeeded, page, past, more, job.record.owner
+            watched_id, True, ago_s, progress.ended, progress.succeeded, page, past, more, job.record.owner
         )
         fx.send(home, status)
 

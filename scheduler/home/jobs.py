@@ -15,32 +15,41 @@ from math import inf
 
 import msgspec
 
-from scheduler.core.records import JOBS, TASKS, Rows, read_table, task_key
-from scheduler.home.bound_range import BoundRange, Pace
+from scheduler.core.records import JOBS, TASKS, Rows, parse_task_key, read_table
+from scheduler.home.bound_range import BoundRange, RangeSizer
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
-from scheduler.home.task_records import PACKED_FROM, PackedRecords
+from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.condition import NO_CONDITION, Condition
-from scheduler.model.errors import NotPossible, UnknownJob
+from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.job import JobRecord, JobSpec, PendingReason, State
-from scheduler.model.ranges import Ranges, common, has, index_ranges, joined, places, size, without
+from scheduler.model.ranges import (
+    Ranges,
+    index_ranges,
+    intersect_ranges,
+    positions_in,
+    ranges_contain,
+    size,
+    subtract_ranges,
+    union_ranges,
+)
 from scheduler.model.task import AllocationId, Endpoint, Failure, Result, TaskRecord
 from scheduler.model.task_range import RangeId
 
-UNTOUCHED = TaskRecord()
+UNATTEMPTED = TaskRecord()
 QUOTED_TASKS_MAX = 100
 """How many failed tasks of a job keep the last lines of their output."""
 
 
-PARTS_MAX = 5_000
+TASK_RANGES_MAX = 5_000
 """The most ranges of a job's tasks that users have cancelled or held one by one."""
 
 
-def check_parts(chosen: Ranges) -> Ranges:
+def check_range_count(chosen: Ranges) -> Ranges:
     """Return ranges that a job's record can keep; NotPossible where there are too many."""
-    if len(chosen) > PARTS_MAX:
-        raise NotPossible(
-            f"Cannot track more than {PARTS_MAX:,} separate ranges of tasks for one job. "
+    if len(chosen) > TASK_RANGES_MAX:
+        raise OperationNotAllowed(
+            f"Cannot track more than {TASK_RANGES_MAX:,} separate ranges of tasks for one job. "
             "Select consecutive tasks, such as 0-24."
         )
     return chosen
@@ -52,10 +61,10 @@ class QueueStatus(msgspec.Struct, gc=False):
     version: int = 0
     wanted: int = 0
     epoch: int = 0
-    order: int = 0
+    directive_id: int = 0
     position: int = -1
     quota: str = ""
-    making_room: int = 0
+    preempting_nodes: int = 0
     start_s: float = inf
 
 
@@ -92,7 +101,7 @@ class Job:
     since_s: float
     tasks: dict[int, TaskRecord] | PackedRecords = field(default_factory=dict)
     live: dict[int, None] = field(default_factory=dict)
-    reach: dict[int, Endpoint] = field(default_factory=dict)
+    endpoints: dict[int, Endpoint] = field(default_factory=dict)
     conditions: dict[int, Condition] = field(default_factory=dict)
     started_unix_s: dict[int, float] = field(default_factory=dict)
     first_start_unix_s: float = 0.0
@@ -106,7 +115,7 @@ class Job:
     resumed: set[int] = field(default_factory=set)
     last_failure: Failure | None = None
     ranges: dict[RangeId, BoundRange] = field(default_factory=dict)
-    pace: Pace = field(default_factory=Pace)
+    range_sizer: RangeSizer = field(default_factory=RangeSizer)
     _failures: int = 0
     indices: Sequence[int] = field(init=False)
     _counts: Counter[Phase] = field(default_factory=Counter)
@@ -121,10 +130,10 @@ class Job:
         self.waits_per_task = self.spec.queueing.corresponding is not None
         self.indices = self.spec.indices()
         self._untried = UntriedTasks(len(self.indices), locked=self.waits_per_task)
-        if len(self.indices) >= PACKED_FROM:
+        if len(self.indices) >= PACKED_TASKS_MIN:
             self.tasks = PackedRecords(self.indices)
 
-    def respecify(self, spec: JobSpec) -> None:
+    def replace_spec(self, spec: JobSpec) -> None:
         """Take another spec. Only while none of its tasks was attempted may it have others, or another aftercorr."""
         former, record = self.spec, msgspec.structs.replace(self.record, spec=spec)
         after = spec.queueing.after
@@ -145,7 +154,7 @@ class Job:
 
     def task(self, index: int) -> TaskRecord:
         """Return a task's record, an empty one for a task that was never attempted."""
-        return self.tasks.get(index, UNTOUCHED)
+        return self.tasks.get(index, UNATTEMPTED)
 
     @property
     def unpacked(self) -> Mapping[int, TaskRecord]:
@@ -168,21 +177,21 @@ class Job:
             self.live[index] = None
         else:
             self.live.pop(index, None)
-            self.reach.pop(index, None)
+            self.endpoints.pop(index, None)
             self.conditions.pop(index, None)
             self.started_unix_s.pop(index, None)
             self.resumed.discard(index)
         if record.result is not None:
-            self._ran_from(record.result.started_unix_s)
+            self._note_start(record.result.started_unix_s)
             self.last_end_unix_s = max(self.last_end_unix_s, record.result.ended_unix_s)
-            self.pace.add(record.result.run_s)
+            self.range_sizer.add(record.result.run_s)
 
-    def running_since(self, index: int, unix_s: float) -> None:
+    def set_started(self, index: int, unix_s: float) -> None:
         """Remember since when a live task runs, by its node's wall clock."""
         self.started_unix_s[index] = unix_s
-        self._ran_from(unix_s)
+        self._note_start(unix_s)
 
-    def _ran_from(self, unix_s: float) -> None:
+    def _note_start(self, unix_s: float) -> None:
         if unix_s:
             self.first_start_unix_s = min(self.first_start_unix_s or unix_s, unix_s)
 
@@ -195,7 +204,7 @@ class Job:
             self.conditions[index] = condition
         return changed
 
-    def current(self, id_: AllocationId, node: str) -> bool:
+    def is_current(self, id_: AllocationId, node: str) -> bool:
         """Whether this is the task's newest attempt, still live, on that node."""
         record = self.tasks.get(id_.index)
         return record is not None and record.attempt == id_.attempt and record.node == node and phase_of(record) in LIVE
@@ -219,16 +228,16 @@ class Job:
         return len(self.indices) - len(self.tasks) - self._cancelled_untried
 
     @property
-    def untouched_ranges(self) -> tuple[Ranges, Ranges]:
+    def unattempted_ranges(self) -> tuple[Ranges, Ranges]:
         """The places of the untouched tasks: of those that are not held, and of those that are."""
-        bound = without(self._bound, self.record.cancelled_tasks)
-        return joined(without(self._untried.every, self._untried.held), bound), self._untried.held
+        bound = subtract_ranges(self._bound, self.record.cancelled_tasks)
+        return union_ranges(subtract_ranges(self._untried.all_positions, self._untried.held), bound), self._untried.held
 
     @property
     def _bound(self) -> Ranges:
-        return self._places_of(index for each in self.ranges.values() for index in each.left)
+        return self._positions_of(index for each in self.ranges.values() for index in each.left)
 
-    def _places_of(self, indices: Iterable[int]) -> Ranges:
+    def _positions_of(self, indices: Iterable[int]) -> Ranges:
         return tuple(index_ranges(sorted(map(self.indices.index, indices))))
 
     @property
@@ -267,20 +276,20 @@ class Job:
         """How many waiting tasks are held one by one."""
         return 0 if self.record.cancelled else size(self._untried.held) + len(self._held_retries)
 
-    def places(self, tasks: Ranges) -> Ranges:
+    def select_positions(self, tasks: Ranges) -> Ranges:
         """Return the places of the tasks with these indices, () for a whole job; NotPossible for some of a gang."""
-        chosen = self.find(tasks)
+        chosen = self.find_positions(tasks)
         if size(chosen) == len(self.indices):
             return ()
         if chosen and self.spec.gang is not None:
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Cannot select individual tasks of job {self.id}: it is a gang, whose tasks start and stop together."
             )
         return chosen
 
-    def find(self, tasks: Ranges) -> Ranges:
+    def find_positions(self, tasks: Ranges) -> Ranges:
         """Return the places of the tasks with these indices; UnknownJob where there are none."""
-        chosen = places(self.indices, tasks)
+        chosen = positions_in(self.indices, tasks)
         if tasks and not chosen:
             first, last = self.indices[0], self.indices[-1]
             raise UnknownJob(
@@ -290,7 +299,7 @@ class Job:
 
     def is_among(self, index: int, chosen: Ranges) -> bool:
         """Whether a task's place is among these; () stands for all."""
-        return not chosen or has(chosen, self.indices.index(index))
+        return not chosen or ranges_contain(chosen, self.indices.index(index))
 
     def live_among(self, chosen: Ranges) -> list[int]:
         """Return the live tasks that are at these places; of () all."""
@@ -298,8 +307,8 @@ class Job:
 
     def release_tasks(self, indices: Ranges) -> None:
         """Let those of these tasks start that wait one by one."""
-        self.released_ranges = joined(self.released_ranges, indices)
-        self._untried.unlock(places(self.indices, indices), self.record.holds)
+        self.released_ranges = union_ranges(self.released_ranges, indices)
+        self._untried.unlock(positions_in(self.indices, indices), self.record.holds)
 
     @property
     def never_released(self) -> Ranges:
@@ -314,15 +323,15 @@ class Job:
         """Take the places of the first untouched tasks, for a range."""
         return self._untried.take_many(count)
 
-    def give_back(self, indices: Iterable[int]) -> None:
+    def return_unstarted(self, indices: Iterable[int]) -> None:
         """These tasks of a range were never begun."""
-        self._untried.add(without(self._places_of(indices), self.record.cancelled_tasks), self.record.holds)
+        self._untried.add(subtract_ranges(self._positions_of(indices), self.record.cancelled_tasks), self.record.holds)
 
     def uncancel(self, index: int) -> None:
         """A task of a range was cancelled as untouched, and had begun: it gets a record of its own."""
-        gone = without(self.record.cancelled_tasks, self._places_of((index,)))
-        self.record = msgspec.structs.replace(self.record, cancelled_tasks=gone)
-        self._cancelled_untried = size(gone)
+        cancelled = subtract_ranges(self.record.cancelled_tasks, self._positions_of((index,)))
+        self.record = msgspec.structs.replace(self.record, cancelled_tasks=cancelled)
+        self._cancelled_untried = size(cancelled)
 
     def retry_now(self, index: int) -> None:
         """Let a task wait for another attempt, or for its release."""
@@ -336,12 +345,12 @@ class Job:
         """Keep a task back until `retry_now`."""
         self._delayed[index] = None
 
-    def delayed(self, index: int) -> bool:
+    def is_delayed(self, index: int) -> bool:
         return index in self._delayed
 
     def apply_holds(self) -> None:
         """The record's holds of single tasks have changed."""
-        self._untried.apply(self.record.holds)
+        self._untried.apply_holds(self.record.holds)
         waiting = [*self._retries, *self._held_retries]
         self._retries, self._held_retries = [], {}
         for index in waiting:
@@ -351,16 +360,16 @@ class Job:
         """Take tasks that were tried before and wait for another attempt out of the queue; return them."""
         waiting = [*self._retries, *self._held_retries, *self._delayed]
         cleared = [index for index in waiting if self.is_among(index, chosen)]
-        gone = set(cleared)
-        self._retries = sorted(set(self._retries) - gone)
-        self._held_retries = {index: None for index in self._held_retries if index not in gone}
-        self._delayed = {index: None for index in self._delayed if index not in gone}
+        removed = set(cleared)
+        self._retries = sorted(set(self._retries) - removed)
+        self._held_retries = {index: None for index in self._held_retries if index not in removed}
+        self._delayed = {index: None for index in self._delayed if index not in removed}
         return cleared
 
     def resume(self) -> None:
         """After a restart: find the waiting tasks from the records."""
-        tried = ((place, place) for place in map(self.indices.index, self.tasks))
-        self._untried.remove(joined(tried, self.record.cancelled_tasks, self._bound))
+        tried = ((position, position) for position in map(self.indices.index, self.tasks))
+        self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)
         if self.record.released:
             self.release_tasks(self.record.released)
@@ -375,19 +384,19 @@ class Job:
     @property
     def state(self) -> State:
         if not self.finished:
-            begun = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
-            return State.RUNNING if begun else State.PENDING
+            all_started = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
+            return State.RUNNING if all_started else State.PENDING
         if self.record.cancelled and self.untouched:
             return State.CANCELLED
         # These were cancelled one by one, or with their gang: the results of the others tell more.
-        ends = (State.FAILED, State.LOST, State.CANCELLED)
+        precedence = (State.FAILED, State.LOST, State.CANCELLED)
         counts = self.counts()
         if self.record.cancelled:
-            ends = (State.CANCELLED, State.FAILED, State.LOST)
-        return next((state for state in ends if counts[state]), State.SUCCEEDED)
+            precedence = (State.CANCELLED, State.FAILED, State.LOST)
+        return next((state for state in precedence if counts[state]), State.SUCCEEDED)
 
     @property
-    def ended_any(self) -> bool:
+    def has_finished_task(self) -> bool:
         return any(self._counts[phase] for phase in FINAL)
 
     @property
@@ -395,56 +404,59 @@ class Job:
         return self._counts[Phase.SUCCEEDED]
 
     @property
-    def begun(self) -> bool:
+    def all_started(self) -> bool:
         """Whether no task is left that has not begun."""
-        waiting = self._counts[Phase.WAITING] + self._counts[Phase.ASKED] + self._counts[Phase.ADMITTED]
+        waiting = self._counts[Phase.WAITING] + self._counts[Phase.REQUESTED] + self._counts[Phase.ADMITTED]
         return self.finished or (self.untouched == 0 and waiting == 0)
 
     @property
     def finished(self) -> bool:
-        untouched = 0 if self.record.cancelled else self.untouched
-        return untouched == 0 and sum(self._counts[phase] for phase in FINAL) == len(self.tasks)
+        unattempted = 0 if self.record.cancelled else self.untouched
+        return unattempted == 0 and sum(self._counts[phase] for phase in FINAL) == len(self.tasks)
 
     def counts(self) -> dict[State, int]:
         """Return how many tasks are in each state, untouched ones included."""
         counts = dict.fromkeys(State, 0)
         for phase, count in self._counts.items():
-            counts[State.PENDING if phase in (Phase.WAITING, Phase.ASKED, Phase.ADMITTED) else State(phase.value)] += (
-                count
-            )
+            counts[
+                State.PENDING if phase in (Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED) else State(phase.value)
+            ] += count
         counts[State.CANCELLED if self.record.cancelled else State.PENDING] += self.untouched
         counts[State.CANCELLED] += self._cancelled_untried
         return counts
 
     def is_cancelled(self, index: int) -> bool:
         """Whether a task that was never attempted is not to be."""
-        gone = self.record.cancelled_tasks
-        return self.record.cancelled or (bool(gone) and self.is_among(index, gone))
+        cancelled = self.record.cancelled_tasks
+        return self.record.cancelled or (bool(cancelled) and self.is_among(index, cancelled))
 
     @property
     def ended_unix_s(self) -> float:
         """When its last task ended, or was cancelled before it ran; 0 if neither is known."""
         return max(self.last_end_unix_s, self.record.cancelled_unix_s)
 
-    def cancel(self, why: str, unix_s: float, chosen: Ranges = ()) -> None:
+    def cancel(self, reason: str, unix_s: float, chosen: Ranges = ()) -> None:
         """Mark the job cancelled, or the untouched tasks at these places, for which nothing else has to be done."""
         if not chosen:
             self.record = msgspec.structs.replace(
-                self.record, cancelled=True, why_cancelled=why, cancelled_unix_s=unix_s
+                self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s
             )
             return
-        gone = joined(self.record.cancelled_tasks, common(joined(self._untried.every, self._bound), chosen))
+        cancelled = union_ranges(
+            self.record.cancelled_tasks,
+            intersect_ranges(union_ranges(self._untried.all_positions, self._bound), chosen),
+        )
         self.record = msgspec.structs.replace(
-            self.record, cancelled_tasks=gone, why_cancelled=why, cancelled_unix_s=unix_s
+            self.record, cancelled_tasks=cancelled, why_cancelled=reason, cancelled_unix_s=unix_s
         )
         self._untried.remove(chosen)
-        self._cancelled_untried = size(gone)
+        self._cancelled_untried = size(cancelled)
 
 
 def any_unfinished(rows: Rows) -> bool:
     jobs = {record.id: Job(record, 0.0) for record in read_table(rows, JOBS, JobRecord).values()}
     for key, task in read_table(rows, TASKS, TaskRecord).items():
-        job_id, index = task_key(key)
+        job_id, index = parse_task_key(key)
         if job_id in jobs:
             jobs[job_id].put(index, task)
     for job in jobs.values():

@@ -12,11 +12,11 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import HOME, META, Rows
 from scheduler.model.job_id import home_number
 from scheduler.placement.node import Membership
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 EXPECTED_S = 7 * 86_400.0
 """How long after a restart a node is expected that has not been heard of."""
-ABSENCES = {
+UNAVAILABLE_REASONS = {
     Membership.UNHEARD: "has not been seen since this node's agent started",
     Membership.DOWN: "has no running agent",
     Membership.FAILED: "is unreachable",
@@ -32,10 +32,10 @@ class KnownHome(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(KnownHome).decode
-_NOBODY = KnownHome("")
+_NO_HOME = KnownHome("")
 
 
-class KnownHomes(Part):
+class KnownHomes(Component):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._homes: dict[int, KnownHome] = {}
@@ -56,24 +56,24 @@ class KnownHomes(Part):
         home = self._homes.get(number)
         return home.node if home is not None else ""
 
-    def absence(self, job_id: int) -> str:
+    def describe_job_home(self, job_id: int) -> str:
         """Say why the home of a job can't be asked; "" if it can. No job has a home that nobody ever heard of."""
         name = self.name_of(home_number(job_id))
-        return self.absence_of(name) if name else "there is no such job"
+        return self.describe_home(name) if name else "there is no such job"
 
-    def absence_of(self, name: str) -> str:
+    def describe_home(self, name: str) -> str:
         """Say why a home can't be asked; "" if it can."""
         if name == self._me:
             return ""
-        absence, home = ABSENCES.get(self._view.membership(name)), self._view.get(name)
-        if absence is None and home is not None and home.report is not None and home.report.clock_off_s:
-            absence = f"cannot be contacted: {home.report.trouble}"
-        return f"its home node, {name}, {absence}" if absence is not None else ""
+        status, home = UNAVAILABLE_REASONS.get(self._view.membership(name)), self._view.get(name)
+        if status is None and home is not None and home.report is not None and home.report.clock_off_s:
+            status = f"cannot be contacted: {home.report.trouble}"
+        return f"its home node, {name}, {status}" if status is not None else ""
 
     def on_up(self, fx: Effects, node: str, number: int) -> None:
         if self._homes.get(number) != KnownHome(node):
             former = self._numbers.get(node, number)
-            if former != number and self._homes.get(former, _NOBODY).node == node:
+            if former != number and self._homes.get(former, _NO_HOME).node == node:
                 del self._homes[former]
                 fx.delete(META, f"{HOME}{former}")
             self._put(fx, number, KnownHome(node))
@@ -83,7 +83,7 @@ class KnownHomes(Part):
         if self._homes.get(number) == KnownHome(node):
             self._put(fx, number, KnownHome(node, gone=True))
 
-    def never_heard(self) -> list[str]:
+    def unseen_nodes(self) -> list[str]:
         """Return the nodes that were expected in vain."""
         return [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]
 

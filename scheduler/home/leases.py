@@ -21,20 +21,20 @@ from math import inf
 from scheduler.core.effects import Effects
 from scheduler.model.messages import LeaseGrant, LeaseRequest
 from scheduler.model.task import AllocationId
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
-PACE = 1.02
+CLOCK_DRIFT_FACTOR = 1.02
 """Two monotonic clocks differ in pace by far less; crystals are good to a ten-thousandth."""
 KILL_MARGIN_S = 2.0
 
 
-class LeaseGranter(Part):
+class LeaseGranter(Component):
     """The home's side: what it granted last, and what it grants no more."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._granted: dict[AllocationId, float] = {}
-        self._refused: dict[AllocationId, None] = {}
+        self._revoked: dict[AllocationId, None] = {}
         self.home_until_s = inf
         """From this moment on another node may be this home, so nothing is granted."""
 
@@ -42,17 +42,17 @@ class LeaseGranter(Part):
         """Grant nothing after that moment, when another node may be the home."""
         self.home_until_s = until_s
 
-    def assume(self, now: float, id_: AllocationId) -> None:
+    def assume_granted(self, now: float, id_: AllocationId) -> None:
         """After a restart: a lease may have been granted until just now."""
         self._granted[id_] = now
 
     def on_lease_request(
-        self, fx: Effects, node: str, request: LeaseRequest, current: Callable[[AllocationId], bool]
+        self, fx: Effects, node: str, request: LeaseRequest, is_current: Callable[[AllocationId], bool]
     ) -> None:
         """Grant what is asked for attempts that count and are not given up, while this is surely their home."""
         if fx.now >= self.home_until_s:
             return
-        granted = tuple(id_ for id_ in request.ids if current(id_) and id_ not in self._refused)
+        granted = tuple(id_ for id_ in request.ids if is_current(id_) and id_ not in self._revoked)
         for id_ in granted:
             self._granted[id_] = fx.now
         if granted:
@@ -61,17 +61,17 @@ class LeaseGranter(Part):
     def revoke(self, now: float, id_: AllocationId, stop_grace_s: float) -> bool:
         """Its node is given up: grant no more; return whether it may still run; the timer
         "lease_expiry" fires when not."""
-        passed_s = self.expired_at_s(id_, stop_grace_s)
-        if now >= passed_s:
+        expiry_s = self.expired_at_s(id_, stop_grace_s)
+        if now >= expiry_s:
             return False
-        self._refused[id_] = None
-        self._timers.set(("lease_expiry", id_), passed_s)
+        self._revoked[id_] = None
+        self._timers.set(("lease_expiry", id_), expiry_s)
         return True
 
     def reinstate(self, ids: Iterable[AllocationId]) -> None:
         """The node is back before any harm was done."""
         for id_ in ids:
-            self._refused.pop(id_, None)
+            self._revoked.pop(id_, None)
             self._timers.cancel(("lease_expiry", id_))
 
     def expired_at_s(self, id_: AllocationId, stop_grace_s: float) -> float:
@@ -81,7 +81,7 @@ class LeaseGranter(Part):
 
     def all_expired_at_s(self, granted_s: float, stop_grace_s: float) -> float:
         """Return when whatever runs by a lease granted at that moment, or before, has surely ended."""
-        return granted_s + self._config.lease_s * PACE + stop_grace_s + KILL_MARGIN_S
+        return granted_s + self._config.lease_s * CLOCK_DRIFT_FACTOR + stop_grace_s + KILL_MARGIN_S
 
     def attempt_ended(self, id_: AllocationId) -> None:
         self._granted.pop(id_, None)

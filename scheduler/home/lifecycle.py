@@ -12,14 +12,14 @@ import msgspec
 
 from scheduler.model.errors import IllegalTransition
 from scheduler.model.job import State
-from scheduler.model.task import ATTEMPTS_KEPT, PreviousAttempt, Result, TaskRecord
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, PreviousAttempt, Result, TaskRecord
 
 
 class Phase(enum.StrEnum):
     """Where a task is, finer than the states that users see."""
 
     WAITING = "waiting"
-    ASKED = "requested"
+    REQUESTED = "requested"
     ADMITTED = "admitted"
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -29,7 +29,7 @@ class Phase(enum.StrEnum):
 
 
 class Step(enum.StrEnum):
-    ASK = "request"  # a new attempt is written, then asked for
+    REQUEST = "request"  # a new attempt is written, then asked for
     ADMIT = "admit"  # the node took the attempt
     REFUSE = "refuse"  # the node refused it
     START = "start"  # its container runs
@@ -40,7 +40,7 @@ class Step(enum.StrEnum):
     CANCEL = "cancel"
 
 
-_ENDS = {
+_FINISHING_STEPS = {
     Step.SUCCEED: Phase.SUCCEEDED,
     Step.FAIL: Phase.FAILED,
     Step.RETRY: Phase.WAITING,
@@ -49,22 +49,27 @@ _ENDS = {
 }
 
 TRANSITIONS: dict[Phase, dict[Step, Phase]] = {
-    Phase.WAITING: {Step.ASK: Phase.ASKED, Step.CANCEL: Phase.CANCELLED},
+    Phase.WAITING: {Step.REQUEST: Phase.REQUESTED, Step.CANCEL: Phase.CANCELLED},
     # Messages may overtake each other: a start or an end can arrive before the admission.
-    Phase.ASKED: {Step.ADMIT: Phase.ADMITTED, Step.REFUSE: Phase.WAITING, Step.START: Phase.RUNNING, **_ENDS},
-    Phase.ADMITTED: {Step.START: Phase.RUNNING, **_ENDS},
-    Phase.RUNNING: dict(_ENDS),
+    Phase.REQUESTED: {
+        Step.ADMIT: Phase.ADMITTED,
+        Step.REFUSE: Phase.WAITING,
+        Step.START: Phase.RUNNING,
+        **_FINISHING_STEPS,
+    },
+    Phase.ADMITTED: {Step.START: Phase.RUNNING, **_FINISHING_STEPS},
+    Phase.RUNNING: dict(_FINISHING_STEPS),
     Phase.SUCCEEDED: {},
     Phase.FAILED: {},
     Phase.CANCELLED: {},
     Phase.LOST: {},
 }
 
-LIVE = frozenset({Phase.ASKED, Phase.ADMITTED, Phase.RUNNING})
+LIVE = frozenset({Phase.REQUESTED, Phase.ADMITTED, Phase.RUNNING})
 FINAL = frozenset(phase for phase, steps in TRANSITIONS.items() if not steps)
 
 _TRIES = frozenset({Step.SUCCEED, Step.FAIL, Step.RETRY, Step.LOSE})
-_PENDING = frozenset({Phase.WAITING, Phase.ASKED, Phase.ADMITTED})
+_PENDING = frozenset({Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED})
 
 
 def phase_of(record: TaskRecord) -> Phase:
@@ -72,7 +77,7 @@ def phase_of(record: TaskRecord) -> Phase:
         return Phase(record.state.value)
     if not record.node:
         return Phase.WAITING
-    return Phase.ADMITTED if record.admitted else Phase.ASKED
+    return Phase.ADMITTED if record.admitted else Phase.REQUESTED
 
 
 def advance(
@@ -91,29 +96,29 @@ def advance(
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
         raise IllegalTransition(f"The step '{step}' is not allowed for a task that is {phase_of(record)}.")
-    over = phase not in LIVE
+    finished = phase not in LIVE
     return msgspec.structs.replace(
         record,
         state=State.PENDING if phase in _PENDING else State(phase.value),
-        attempt=record.attempt + (step is Step.ASK),
+        attempt=record.attempt + (step is Step.REQUEST),
         node=_node_after(record, step, phase, node),
-        boot_epoch=boot_epoch if step is Step.ASK else record.boot_epoch,
+        boot_epoch=boot_epoch if step is Step.REQUEST else record.boot_epoch,
         admitted=phase in (Phase.ADMITTED, Phase.RUNNING),
         reason=reason,
         result=result if phase in FINAL else None,
-        tries=record.tries + (over and step in _TRIES and not record.leaving),
-        leaving="" if over else record.leaving,
-        again=record.again and not over,
-        previous=_followed(record, reason, result) if step is Step.RETRY else record.previous,
+        tries=record.tries + (finished and step in _TRIES and not record.leaving),
+        leaving="" if finished else record.leaving,
+        again=record.again and not finished,
+        previous=_extend_history(record, reason, result) if step is Step.RETRY else record.previous,
     )
 
 
-def _followed(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
+def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
     """Return the previous attempts with this one; those that never ran would only take the others' places."""
-    if phase_of(record) is Phase.ASKED if result is None else result.unfit and not result.started_unix_s:
+    if phase_of(record) is Phase.REQUESTED if result is None else result.unfit and not result.started_unix_s:
         return record.previous
-    over = PreviousAttempt(record.attempt, record.node, reason, result)
-    return (*record.previous, over)[-ATTEMPTS_KEPT:]
+    attempt = PreviousAttempt(record.attempt, record.node, reason, result)
+    return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 
 
 def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result) -> TaskRecord:
@@ -123,17 +128,17 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
     """
     if record.state is State.CANCELLED and record.result is None and (record.attempt, record.node) == (attempt, node):
         return msgspec.structs.replace(record, result=result)
-    for place, each in enumerate(record.previous):
+    for position, each in enumerate(record.previous):
         if each.result is None and (each.attempt, each.node) == (attempt, node):
             ended = msgspec.structs.replace(each, result=result)
             return msgspec.structs.replace(
-                record, previous=(*record.previous[:place], ended, *record.previous[place + 1 :])
+                record, previous=(*record.previous[:position], ended, *record.previous[position + 1 :])
             )
     return record
 
 
 def _node_after(record: TaskRecord, step: Step, phase: Phase, node: str) -> str:
-    if step is Step.ASK:
+    if step is Step.REQUEST:
         if not node:
             raise IllegalTransition("An attempt must be requested from a node.")
         return node

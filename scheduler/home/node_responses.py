@@ -11,10 +11,10 @@ from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.lifecycle import Phase, Step, phase_of
-from scheduler.home.notices import tell_condition
+from scheduler.home.notices import notify_condition
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.restart_policy import RestartPolicy
-from scheduler.home.task_actions import HomePart, TaskActions
+from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.messages import (
@@ -31,7 +31,7 @@ from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
 from scheduler.settings.job_policy import RESERVED_AS
 
 
-class NodeAnswers(HomePart):
+class NodeResponses(HomeComponent):
     def __init__(
         self,
         actions: TaskActions,
@@ -50,95 +50,95 @@ class NodeAnswers(HomePart):
         self._queue_client = queue_client
         self._ranges = ranges
 
-    def on_admitted(self, fx: Effects, node: str, answer: Admitted) -> None:
+    def on_admitted(self, fx: Effects, node: str, response: Admitted) -> None:
         """The node took these attempts; outdated ones are stopped."""
-        job = self._jobs.get(answer.job)
-        for index, attempt in answer.tasks:
-            id_ = AllocationId(answer.job, index, attempt)
-            self._attempts.answered(node, id_)
-            if job is None or not job.current(id_, node):
+        job = self._jobs.get(response.job)
+        for index, attempt in response.tasks:
+            id_ = AllocationId(response.job, index, attempt)
+            self._attempts.on_response(node, id_)
+            if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
-            elif phase_of(job.tasks[index]) is Phase.ASKED:
+            elif phase_of(job.tasks[index]) is Phase.REQUESTED:
                 job.refusals = 0
                 self._task_actions.advance(fx, job, index, Step.ADMIT, reason=job.tasks[index].reason)
                 self._gangs.admitted(job, index)
 
-    def on_reserved(self, fx: Effects, node: str, answer: Reserved) -> None:
-        job = self._jobs.get(answer.job)
-        for index, attempt in answer.tasks:
-            id_ = AllocationId(answer.job, index, attempt)
-            if job is None or not job.current(id_, node):
+    def on_reserved(self, fx: Effects, node: str, response: Reserved) -> None:
+        job = self._jobs.get(response.job)
+        for index, attempt in response.tasks:
+            id_ = AllocationId(response.job, index, attempt)
+            if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
-            elif phase_of(job.tasks[index]) is Phase.ASKED:
+            elif phase_of(job.tasks[index]) is Phase.REQUESTED:
                 self._gangs.reserved(fx, job, id_, node)
 
-    def on_refused(self, fx: Effects, node: str, answer: Refused) -> None:
+    def on_refused(self, fx: Effects, node: str, response: Refused) -> None:
         """The node did not take these attempts: they wait again, at the leader."""
-        job = self._jobs.get(answer.job)
-        amounts = f": requested {answer.need}, free {answer.free}" if answer.need or answer.free else ""
-        why = f"{node} refused: {answer.cause}{amounts}"
+        job = self._jobs.get(response.job)
+        amounts = f": requested {response.need}, free {response.free}" if response.need or response.free else ""
+        reason = f"{node} refused: {response.cause}{amounts}"
         self._fast_path.refused(fx.now)
-        if job is not None and answer.cause.startswith(RESERVED_AS):
-            self._restarts.node_reserved(fx, job, node, answer.cause)
+        if job is not None and response.cause.startswith(RESERVED_AS):
+            self._restarts.node_reserved(fx, job, node, response.cause)
         members = []
-        for index, attempt in answer.tasks:
-            id_ = AllocationId(answer.job, index, attempt)
-            self._attempts.answered(node, id_)
-            if job is None or not job.current(id_, node) or phase_of(job.tasks[index]) is not Phase.ASKED:
+        for index, attempt in response.tasks:
+            id_ = AllocationId(response.job, index, attempt)
+            self._attempts.on_response(node, id_)
+            if job is None or not job.is_current(id_, node) or phase_of(job.tasks[index]) is not Phase.REQUESTED:
                 continue
             if job.spec.gang is not None:
                 members.append(index)
                 continue
-            if answer.cause in MAY_HAVE_RUN and self._restarts.may_have_run(fx, job, index, why):
+            if response.cause in MAY_HAVE_RUN and self._restarts.may_have_run(fx, job, index, reason):
                 continue
-            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=why)
+            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=reason)
             job.refusals += 1
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
         if job is not None and members:
-            self._gangs.refused(fx, job, members, why)
+            self._gangs.refused(fx, job, members, reason)
 
     def on_started(
-        self, fx: Effects, node: str, id_: AllocationId, reach: Endpoint = NO_ENDPOINT, unix_s: float = 0.0
+        self, fx: Effects, node: str, id_: AllocationId, endpoint: Endpoint = NO_ENDPOINT, unix_s: float = 0.0
     ) -> None:
         """The container runs; since when, and where it is reached, no ledger has: its node sends it again."""
-        self._ranges.heard_of(fx, node, id_)
+        self._ranges.on_allocation_reported(fx, node, id_)
         job = self._jobs.get(id_.job)
-        if job is None or not job.current(id_, node):
+        if job is None or not job.is_current(id_, node):
             self._task_actions.stop_outdated(fx, node, id_)
             return
-        if reach != NO_ENDPOINT and job.reach.get(id_.index) != reach:
-            job.reach[id_.index] = reach
+        if endpoint != NO_ENDPOINT and job.endpoints.get(id_.index) != endpoint:
+            job.endpoints[id_.index] = endpoint
             fx.job_changed(job.id)
         if unix_s:
-            job.running_since(id_.index, unix_s)
+            job.set_started(id_.index, unix_s)
         if phase_of(job.tasks[id_.index]) is not Phase.RUNNING:
-            self._attempts.answered(node, id_)
+            self._attempts.on_response(node, id_)
             self._task_actions.advance(fx, job, id_.index, Step.START, reason=job.tasks[id_.index].reason)
             self._handovers.task_changed(job, id_.index)
 
     def on_condition_changed(self, fx: Effects, node: str, id_: AllocationId, condition: Condition) -> None:
         """What a task is doing now, which is only shown to users."""
         job = self._jobs.get(id_.job)
-        if job is None or not job.current(id_, node):
+        if job is None or not job.is_current(id_, node):
             return
         old = job.conditions.get(id_.index, NO_CONDITION)
         if job.set_condition(id_.index, condition):
-            tell_condition(fx, job, id_.index, old, condition)
+            notify_condition(fx, job, id_.index, old, condition)
             fx.job_changed(job.id)
             self._handovers.task_changed(job, id_.index)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
         """Take the result if it is the newest attempt's; let the node forget it, unless the job is another ledger's."""
         id_, result = ended.id, ended.result
-        if not self._task_actions.gave_out(id_.job):
+        if not self._task_actions.has_issued(id_.job):
             return
-        self._ranges.heard_of(fx, node, id_)
+        self._ranges.on_allocation_reported(fx, node, id_)
         job = self._jobs.get(id_.job)
-        self._attempts.answered(node, id_)
+        self._attempts.on_response(node, id_)
         self._handovers.attempt_ended(node, id_)
         self._attempts.stopped(node, id_)
-        if job is not None and job.current(id_, node):
+        if job is not None and job.is_current(id_, node):
             self._restarts.attempt_ended(fx, job, id_.index, result)
         elif job is not None:
             self._task_actions.add_late_result(fx, job, id_, node, result)
@@ -149,22 +149,22 @@ class NodeAnswers(HomePart):
         for id_ in gone.ids:
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
-            if job is not None and job.current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.ASKED:
+            if job is not None and job.is_current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
 
-    def on_allocation_status(self, fx: Effects, node: str, holding: AllocationStatus) -> None:
+    def on_allocation_status(self, fx: Effects, node: str, status: AllocationStatus) -> None:
         """What a node has of ours: the outdated is stopped, the rest is brought up to date."""
-        reaches = holding.reach or (NO_ENDPOINT,) * len(holding.ids)
-        conditions = holding.conditions or (NO_CONDITION,) * len(holding.ids)
-        since = holding.started_unix_s or (0.0,) * len(holding.ids)
-        held = zip(holding.ids, holding.running, reaches, conditions, since, strict=False)
-        for id_, running, reach, condition, unix_s in held:
-            self._ranges.heard_of(fx, node, id_)
+        endpoints = status.endpoints or (NO_ENDPOINT,) * len(status.ids)
+        conditions = status.conditions or (NO_CONDITION,) * len(status.ids)
+        start_times = status.started_unix_s or (0.0,) * len(status.ids)
+        held = zip(status.ids, status.running, endpoints, conditions, start_times, strict=False)
+        for id_, running, endpoint, condition, unix_s in held:
+            self._ranges.on_allocation_reported(fx, node, id_)
             self.on_condition_changed(fx, node, id_, condition)
             job = self._jobs.get(id_.job)
-            if job is None or not job.current(id_, node):
+            if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif running:
-                self.on_started(fx, node, id_, reach, unix_s)
-            elif phase_of(job.tasks[id_.index]) is Phase.ASKED:
+                self.on_started(fx, node, id_, endpoint, unix_s)
+            elif phase_of(job.tasks[id_.index]) is Phase.REQUESTED:
                 self.on_admitted(fx, node, Admitted(id_.job, ((id_.index, id_.attempt),)))

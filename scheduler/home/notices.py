@@ -9,75 +9,95 @@ from __future__ import annotations
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Step, phase_of
-from scheduler.model.condition import NO_CONDITION, OWN_NEED, Condition, HealthState
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, HealthState
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.task import Result, TaskRecord
 
 
-def tell_job(fx: Effects, job: Job, kind: NoticeKind, text: str, *, by: str = "", tasks: Ranges = ()) -> None:
+def notify_job(fx: Effects, job: Job, kind: NoticeKind, text: str, *, by: str = "", tasks: Ranges = ()) -> None:
     state = job.state.value if kind is NoticeKind.JOB_CANCELLED and job.finished else ""
-    fx.tell(
+    fx.notify(
         Notice(
             kind, text, job=job.id, tasks=tasks, state=state, owner=job.record.owner, service=_service_of(job), by=by
         )
     )
 
 
-def tell_submitted(fx: Effects, job: Job) -> None:
+def notify_submitted(fx: Effects, job: Job) -> None:
     count = len(job.indices)
     tasks = f", {count:,} tasks" if count > 1 else ""
-    tell_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {job.record.owner}: {job.spec.name}{tasks}")
+    notify_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {job.record.owner}: {job.spec.name}{tasks}")
 
 
-def tell_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, result: Result | None) -> None:
+def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, result: Result | None) -> None:
     """Tell what a step has made of a task; `old` is its record before."""
     new = job.tasks[index]
-    if step is Step.ASK or step is Step.REFUSE:
+    if step is Step.REQUEST or step is Step.REFUSE:
         return
     if step is Step.ADMIT or step is Step.START:
         if index not in job.resumed:
-            if phase_of(old) is Phase.ASKED:
-                _tell_task(fx, job, index, NoticeKind.TASK_PLACED, phrase(new.reason or f"placed on {new.node}"))
+            if phase_of(old) is Phase.REQUESTED:
+                _notify_task(
+                    fx, job, index, NoticeKind.TASK_PLACED, format_notice_text(new.reason or f"placed on {new.node}")
+                )
             if step is Step.START:
-                _tell_task(fx, job, index, NoticeKind.TASK_STARTED, f"started on {new.node}")
+                _notify_task(fx, job, index, NoticeKind.TASK_STARTED, f"started on {new.node}")
         return
     where = f" on {old.node}" if old.node else ""
     if step is not Step.RETRY:
-        why = new.reason or (result.describe() if result is not None else "")
-        why = "" if why == new.state.value else why
-        _tell_task(fx, job, index, NoticeKind.TASK_ENDED, phrase(f"{new.state.value}{where}", why), old.node, result)
+        reason = new.reason or (result.describe() if result is not None else "")
+        reason = "" if reason == new.state.value else reason
+        _notify_task(
+            fx,
+            job,
+            index,
+            NoticeKind.TASK_ENDED,
+            format_notice_text(f"{new.state.value}{where}", reason),
+            old.node,
+            result,
+        )
     elif old.leaving:
-        _tell_task(fx, job, index, NoticeKind.TASK_MOVED, phrase(f"moving off {old.node}", new.reason), old.node)
+        _notify_task(
+            fx, job, index, NoticeKind.TASK_MOVED, format_notice_text(f"moving off {old.node}", new.reason), old.node
+        )
     elif result is None:
-        _tell_task(fx, job, index, NoticeKind.TASK_LOST, phrase("lost", new.reason), old.node)
+        _notify_task(fx, job, index, NoticeKind.TASK_LOST, format_notice_text("lost", new.reason), old.node)
     else:
-        _tell_task(fx, job, index, NoticeKind.TASK_RESTARTED, phrase(f"restarted{where}", new.reason), old.node, result)
+        _notify_task(
+            fx,
+            job,
+            index,
+            NoticeKind.TASK_RESTARTED,
+            format_notice_text(f"restarted{where}", new.reason),
+            old.node,
+            result,
+        )
 
 
-def tell_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition) -> None:
+def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition) -> None:
     """Tell that a task got well or unwell, was frozen or goes on."""
     if index in job.resumed and old == NO_CONDITION:
         return
     if new.health is not old.health:
         if new.health is HealthState.UNHEALTHY:
-            _tell_task(fx, job, index, NoticeKind.TASK_UNHEALTHY, phrase("unhealthy", new.why))
+            _notify_task(fx, job, index, NoticeKind.TASK_UNHEALTHY, format_notice_text("unhealthy", new.why))
         elif new.health is HealthState.HEALTHY:
-            _tell_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
+            _notify_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
     if new.frozen and not old.frozen:
-        whom = f"preempted for job {new.frozen_for.job}, which has a higher tier" if new.frozen_for is not None else ""
-        if new.frozen_for is not None and new.frozen_for.job == OWN_NEED:
-            whom = "its node ran out of overcommitted resources; it resumes when enough are free"
-        _tell_task(fx, job, index, NoticeKind.TASK_FROZEN, phrase("frozen", whom))
+        cause = f"preempted for job {new.frozen_for.job}, which has a higher tier" if new.frozen_for is not None else ""
+        if new.frozen_for is not None and new.frozen_for.job == NODE_PRESSURE:
+            cause = "its node ran out of overcommitted resources; it resumes when enough are free"
+        _notify_task(fx, job, index, NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
     elif old.frozen and not new.frozen:
-        _tell_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")
+        _notify_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")
 
 
-def _tell_task(
+def _notify_task(
     fx: Effects, job: Job, index: int, kind: NoticeKind, text: str, node: str = "", result: Result | None = None
 ) -> None:
     record = job.tasks[index]
-    fx.tell(
+    fx.notify(
         Notice(
             kind,
             text,

@@ -14,24 +14,24 @@ from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.topology_spread import TopologySpread
-from scheduler.home.unfit_nodes import not_unfit
+from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
-from scheduler.model.gossip import Leads
+from scheduler.model.gossip import LeaderStatus
 from scheduler.model.job import Constraint
-from scheduler.model.messages import OrderDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
+from scheduler.model.messages import DirectiveDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
 from scheduler.model.resources import Resources
 from scheduler.placement import image_locality
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.requirements import requirements
 from scheduler.settings.quotas import charged_account
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 LAST_VERSION = 1 << 62
 
 Request = tuple[Resources, tuple[Constraint, ...]]
 
 
-class QueueClient(Part):
+class QueueClient(Component):
     """Waiting jobs of this home; of the home's `jobs` only `queue_status` is written here."""
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job], quotas: QuotaReporter) -> None:
@@ -49,7 +49,7 @@ class QueueClient(Part):
         """How many jobs wait in the whole cluster, by the leader's last message."""
         self._pending_jobs = self._retransmitter("pending_jobs", self._send_pending, QUICK_RETRY_S)
 
-    def others_wait(self) -> bool:
+    def has_waiting_jobs(self) -> bool:
         """Whether any job waits that could start. Its cost does not grow with the number of jobs."""
         if self._capacity_version != self._view.capacity_version:
             self._capacity_version = self._view.capacity_version
@@ -86,36 +86,45 @@ class QueueClient(Part):
 
     # --- what the leader sends
 
-    def accept_order(self, fx: Effects, leader: str, order: PlaceTasks | PlaceGang) -> int:
+    def accept_directive(self, fx: Effects, leader: str, directive: PlaceTasks | PlaceGang) -> int:
         """Return how many tasks to place by this order: none if it is old, or came before."""
-        if order.epoch < self._epoch:
+        if directive.epoch < self._epoch:
             return 0
-        self._epoch = order.epoch
-        job = self._jobs.get(order.job)
+        self._epoch = directive.epoch
+        job = self._jobs.get(directive.job)
         if job is None:
-            self.decline(fx, leader, order, order.count)
+            self.decline(fx, leader, directive, directive.count)
             fx.send(
                 leader,
                 PendingJob(
-                    order.job, self._boot_epoch, LAST_VERSION, 0, order.epoch, order.go, 0, 0.0, 0.0, Resources()
+                    directive.job,
+                    self._boot_epoch,
+                    LAST_VERSION,
+                    0,
+                    directive.epoch,
+                    directive.directive_id,
+                    0,
+                    0.0,
+                    0.0,
+                    Resources(),
                 ),
             )
             return 0
-        if (order.epoch, order.go) <= (job.queue_status.epoch, job.queue_status.order):
+        if (directive.epoch, directive.directive_id) <= (job.queue_status.epoch, job.queue_status.directive_id):
             return 0
-        job.queue_status.epoch, job.queue_status.order = order.epoch, order.go
-        outdated = isinstance(order, PlaceGang) != (job.spec.gang is not None)  # the job was changed meanwhile
-        count = 0 if outdated else min(order.count, job.placeable)
-        if count < order.count:
+        job.queue_status.epoch, job.queue_status.directive_id = directive.epoch, directive.directive_id
+        outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # the job was changed meanwhile
+        count = 0 if outdated else min(directive.count, job.placeable)
+        if count < directive.count:
             # The leader does not know what we sent last, nor is that on its way: send it anew.
-            self.decline(fx, leader, order, order.count - count)
+            self.decline(fx, leader, directive, directive.count - count)
             self._send(job)
         # If we lead ourselves: our own claim, made with the attempt, takes the place of the order's.
-        for node in order.nodes:
-            self._view.release(claim_key(order.epoch, order.go, node))
+        for node in directive.nodes:
+            self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
 
-    def order_done(self, job: Job) -> None:
+    def directive_done(self, job: Job) -> None:
         """The order's attempts are made; what the leader receives next of this job reflects it."""
         self._send(job)
 
@@ -124,7 +133,7 @@ class QueueClient(Part):
         if job is None:
             return
         job.queue_status.position, job.queue_status.quota = status.position, status.quota
-        job.queue_status.making_room = status.making_room
+        job.queue_status.preempting_nodes = status.preempting_nodes
         job.queue_status.start_s = fx.now + status.start_in_s if status.start_in_s >= 0 else inf
         if (status.boot_epoch, status.version) == (self._boot_epoch, job.queue_status.version):
             self._pending_jobs.acknowledge(leader, status.job)
@@ -139,13 +148,13 @@ class QueueClient(Part):
         self._pending_jobs.flush(fx)
         fx.send(leader, SyncDone(epoch))
 
-    def on_leads(self, leader: str, leads: Leads) -> None:
+    def on_leader_status(self, leader: str, status: LeaderStatus) -> None:
         """Gossip of a leader: how many wait; if its SyncRequest was lost, this makes up for it."""
-        if leads.epoch < self._epoch:
+        if status.epoch < self._epoch:
             return
-        self._epoch, self.waiting = leads.epoch, leads.waiting
-        if leader == self._leader and leads.epoch != self._synced_epoch:
-            self._synced_epoch = leads.epoch
+        self._epoch, self.waiting = status.epoch, status.waiting
+        if leader == self._leader and status.epoch != self._synced_epoch:
+            self._synced_epoch = status.epoch
             self._send_all()
 
     # --- members and timers
@@ -158,7 +167,7 @@ class QueueClient(Part):
         """If another node leads now, send it everything."""
         if self._leader != self._view.leader:
             self._pending_jobs.forget(self._leader)
-            self._quotas.follow(self._leader)
+            self._quotas.on_leader_changed(self._leader)
             self._leader = self._view.leader
             self._send_all()
 
@@ -186,15 +195,15 @@ class QueueClient(Part):
             self._feasible -= self._view.is_feasible(*request)
 
     @staticmethod
-    def decline(fx: Effects, leader: str, order: PlaceTasks | PlaceGang, count: int) -> None:
+    def decline(fx: Effects, leader: str, directive: PlaceTasks | PlaceGang, count: int) -> None:
         """So many tasks of an order have no use for it."""
         if count:
-            fx.send(leader, OrderDeclined(order.epoch, order.go, count))
+            fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, count))
 
-    def _own_constraints(self, job: Job) -> tuple[Constraint, ...]:
+    def _dynamic_constraints(self, job: Job) -> tuple[Constraint, ...]:
         """Rules on where the job's own tasks are: as they are now, so the leader gets them anew after each step."""
-        spread = TopologySpread(job, self._view).constraints() if job.spec.placement.one_by_one else ()
-        return (*spread, *not_unfit(job))
+        spread = TopologySpread(job, self._view).constraints() if job.spec.placement.depends_on_siblings else ()
+        return (*spread, *exclude_unfit_nodes(job))
 
     def _send_pending(self, fx: Effects, leader: str, job_ids: list[int]) -> None:
         for job_id in job_ids:
@@ -211,12 +220,12 @@ class QueueClient(Part):
                 version=queue_status.version,
                 wanted=queue_status.wanted,
                 epoch=queue_status.epoch,
-                go_seen=queue_status.order,
+                last_directive_id=queue_status.directive_id,
                 priority=spec.priority,
                 since_s=job.since_s,
                 clock_s=fx.now,
                 request=spec.request,
-                constraints=(*self._job_policy.constraints(spec, fx.now), *self._own_constraints(job)),
+                constraints=(*self._job_policy.constraints(spec, fx.now), *self._dynamic_constraints(job)),
                 estimate_s=expected_run_s(spec, self._config),
                 nodes=spec.gang.nodes if spec.gang else 0,
                 per_node=spec.gang.tasks_per_node if spec.gang else 1,

@@ -10,10 +10,10 @@ from scheduler.home.jobs import Job
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import Resources
 from scheduler.settings.quotas import quota_demands
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 
-class QuotaReporter(Part):
+class QuotaReporter(Component):
     """Sends the leader what the live attempts of one home use."""
 
     def __init__(self, shared: Shared) -> None:
@@ -49,7 +49,7 @@ class QuotaReporter(Part):
         for name in self._sums:
             self._usage.send(self._view.leader, name)
 
-    def follow(self, old_leader: str) -> None:
+    def on_leader_changed(self, old_leader: str) -> None:
         """Another node leads now."""
         self._usage.forget(old_leader)
         self.resend_all()

@@ -16,9 +16,9 @@ from scheduler.core.records import put_task
 from scheduler.home.handover import Handovers
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.home.notices import tell_job
-from scheduler.home.task_actions import HomePart, TaskActions
-from scheduler.model.errors import NotPossible
+from scheduler.home.notices import notify_job
+from scheduler.home.task_actions import HomeComponent, TaskActions
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import RequeueJob
 from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.job import JobKind, OnLost
@@ -28,7 +28,7 @@ from scheduler.model.task import AllocationId
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 
 
-class Requeues(HomePart):
+class Requeues(HomeComponent):
     def __init__(self, actions: TaskActions, handovers: Handovers) -> None:
         super().__init__(actions)
         self._handovers = handovers
@@ -37,20 +37,20 @@ class Requeues(HomePart):
 
     def on_requeue_job(self, fx: Effects, job: Job, event: RequeueJob) -> None:
         """Stop what runs, and queue it again at the owner's request, even if the job is not rerun after losses."""
-        indices = job.live_among(job.places(event.tasks))
+        indices = job.live_among(job.select_positions(event.tasks))
         if not indices:
             state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
-            raise NotPossible(f"Cannot requeue job {job.id}: it has {state}.")
-        tell_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
-        self._handovers.end_all(job)
+            raise OperationNotAllowed(f"Cannot requeue job {job.id}: it has {state}.")
+        notify_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
+        self._handovers.finish_all(job)
         for index in indices:
             self.requeue(fx, job, index, "requeued by its owner", again=True)
 
-    def requeue(self, fx: Effects, job: Job, index: int, why: str, *, again: bool) -> None:
+    def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
         """Have a live attempt stopped; another follows its end (if not `again`: as the job says of losses)."""
         record = job.tasks[index]
         if not record.leaving:
-            job.put(index, msgspec.structs.replace(record, leaving=why, again=again, reason=why))
+            job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
             put_task(fx, job.id, index, job.tasks[index])
             self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
             fx.job_changed(job.id)
@@ -59,61 +59,61 @@ class Requeues(HomePart):
         """Requeue suspended users' jobs of kind `service`, which never finish. Running batch tasks may finish."""
         for job in self._jobs.values():
             if job.record.owner in self._job_policy.suspended and job.spec.kind is JobKind.SERVICE:
-                self._handovers.end_all(job)
+                self._handovers.finish_all(job)
                 for index in list(job.live):
                     self.requeue(fx, job, index, OWNER_SUSPENDED, again=True)
 
     def on_evict(self, fx: Effects, node: str, evict: Evict) -> None:
         for id_ in evict.ids:
             job = self._jobs.get(id_.job)
-            if job is None or not job.current(id_, node):
+            if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not self.replaced(fx, job.id) and not self._handovers.begin(
-                fx, job, id_.index, evict.within_s, why := f"node {node} is draining"
+                fx, job, id_.index, evict.within_s, reason := f"node {node} is draining"
             ):
-                self.requeue(fx, job, id_.index, why, again=job.spec.kind is JobKind.SERVICE)
+                self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
 
-    def leave(self, fx: Effects, job: Job, index: int, why: str) -> bool:
+    def move_service(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
         """Move a service's task to another node, without a gap if possible; return False if no node has room."""
         if self.replaced(fx, job.id):
             return True
-        if not self._handovers.elsewhere(fx, job, job.tasks[index].node):
+        if not self._handovers.find_other_nodes(fx, job, job.tasks[index].node):
             return False
-        if not self._handovers.begin(fx, job, index, inf, why):
-            self.requeue(fx, job, index, why, again=True)
+        if not self._handovers.begin(fx, job, index, inf, reason):
+            self.requeue(fx, job, index, reason, again=True)
         return True
 
     def on_preempt_tasks(self, fx: Effects, node: str, item: PreemptTasks) -> None:
         """Preempt for a job of a higher tier what may be, a gang as a whole, as often as is allowed."""
-        kept: dict[bool, list[AllocationId]] = {}
+        declined: dict[bool, list[AllocationId]] = {}
         for id_ in item.ids:
             job = self._jobs.get(id_.job)
-            if job is None or not job.current(id_, node):
+            if job is None or not job.is_current(id_, node):
                 self._handovers.attempt_ended(node, id_)
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not job.tasks[id_.index].leaving:
                 members = list(job.live) if job.spec.gang is not None else [id_.index]
-                too_often = self._too_often(job, members)
-                if too_often or self._not_whole(job, members):
-                    kept.setdefault(too_often, []).append(id_)
+                at_limit = self._is_at_preemption_limit(job, members)
+                if at_limit or self._is_partial_gang(job, members):
+                    declined.setdefault(at_limit, []).append(id_)
                     continue
                 for index in members:
                     self._preempt(fx, job, index, f"{PREEMPTED_ON} {node} for job {item.job} (tier {item.tier})")
-        for ever, ids in kept.items():
-            fx.send(node, PreemptDeclined(tuple(ids), ever))
+        for permanently, ids in declined.items():
+            fx.send(node, PreemptDeclined(tuple(ids), permanently))
 
-    def _too_often(self, job: Job, members: list[int]) -> bool:
+    def _is_at_preemption_limit(self, job: Job, members: list[int]) -> bool:
         """Whether any of these had to leave as often as is allowed."""
         return any(job.tasks[index].preempted >= self._settings.preemption.times_max for index in members)
 
     @staticmethod
-    def _not_whole(job: Job, members: list[int]) -> bool:
+    def _is_partial_gang(job: Job, members: list[int]) -> bool:
         """A gang that is not running whole could not begin anew, or is about to."""
         running = all(phase_of(job.tasks[index]) is Phase.RUNNING for index in members)
-        return job.spec.gang is not None and (job.ended_any or not running)
+        return job.spec.gang is not None and (job.has_finished_task or not running)
 
-    def _preempt(self, fx: Effects, job: Job, index: int, why: str) -> None:
+    def _preempt(self, fx: Effects, job: Job, index: int, reason: str) -> None:
         record = job.tasks[index]
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1))
-            self.requeue(fx, job, index, why, again=job.spec.on_lost is not OnLost.FAIL)
+            self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL)

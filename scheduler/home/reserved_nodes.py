@@ -11,46 +11,48 @@ from math import inf
 
 from scheduler.core.effects import Effects
 from scheduler.home.requeue import Requeues
-from scheduler.home.task_actions import HomePart, TaskActions
+from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.job import JobKind
 
-LOOK_S = 60.0
+RECHECK_S = 60.0
 """The wall clock may be set meanwhile."""
-AGAIN_S = 10.0
+RETRY_S = 10.0
 """After a service had no place elsewhere."""
 TIMER = ("reservations", None)
 
 
-class ReservedNodes(HomePart):
+class ReservedNodes(HomeComponent):
     """For one home. `review_jobs` looks at all waiting jobs anew."""
 
     def __init__(self, actions: TaskActions, requeues: Requeues, review_jobs: Callable[[Effects], None]) -> None:
         super().__init__(actions)
         self._requeues = requeues
         self._review_jobs = review_jobs
-        self._begun: frozenset[str] = frozenset()
-        self._timers.handle(reservations=self.look)
+        self._active: frozenset[str] = frozenset()
+        self._timers.handle(reservations=self.reconcile)
 
-    def look(self, fx: Effects) -> None:
+    def reconcile(self, fx: Effects) -> None:
         """Time has passed, or the cluster's settings changed."""
-        begun, turn_s = self._job_policy.reservations(fx.now)
-        if self._begun != begun.keys():
-            self._begun = frozenset(begun)
+        active, next_change_s = self._job_policy.reservations(fx.now)
+        if self._active != active.keys():
+            self._active = frozenset(active)
             self._review_jobs(fx)
-        nodes = dict.fromkeys(node for value in begun.values() for node in value.nodes)
-        stay = [node for node in nodes if not self._leave(fx, node)]
-        if turn_s < inf:
-            self._timers.set(TIMER, min(max(turn_s, fx.now), fx.now + (AGAIN_S if stay else LOOK_S)))
+        nodes = dict.fromkeys(node for value in active.values() for node in value.nodes)
+        stranded = [node for node in nodes if not self._evict_services(fx, node)]
+        if next_change_s < inf:
+            self._timers.set(TIMER, min(max(next_change_s, fx.now), fx.now + (RETRY_S if stranded else RECHECK_S)))
         else:
             self._timers.cancel(TIMER)
 
-    def _leave(self, fx: Effects, node: str) -> bool:
+    def _evict_services(self, fx: Effects, node: str) -> bool:
         """Move services off nodes that are reserved now; return whether all could move."""
-        stay = 0
+        stranded = 0
         for id_ in self._attempts.on_node(node):
             job = self._jobs[id_.job]
-            if job.spec.kind is not JobKind.SERVICE or not job.current(id_, node) or job.tasks[id_.index].leaving:
+            if job.spec.kind is not JobKind.SERVICE or not job.is_current(id_, node) or job.tasks[id_.index].leaving:
                 continue
-            why = self._job_policy.refusal(job.spec, node, fx.now)
-            stay += why is not None and not self._requeues.leave(fx, job, id_.index, f"{node} is {why}")
-        return not stay
+            reason = self._job_policy.refusal(job.spec, node, fx.now)
+            stranded += reason is not None and not self._requeues.move_service(
+                fx, job, id_.index, f"{node} is {reason}"
+            )
+        return not stranded

@@ -19,7 +19,7 @@ from scheduler.core.records import JOBS, delete_task
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 ENDED_TASKS_MAX = 1_000_000
 """Ended tasks kept with their jobs: bounds memory and disk."""
@@ -28,20 +28,20 @@ SWEEP_ROWS = 1000
 SWEEP_PAUSE_S = 0.01
 
 
-LATER = tuple(option.field.partition(".") for option in OPTIONS if option.later)
+NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.after_first_release)
 """Fields of parts that keep the first release from opening a ledger: the part, a dot, the field."""
 
 
-def readable(spec: JobSpec) -> JobSpec:
+def strip_newer_fields(spec: JobSpec) -> JobSpec:
     """Return an ended job's spec in a form that every release can read, for operators who go back to an older one."""
-    for part, _, field in LATER:
+    for part, _, field in NEWER_FIELDS:
         value = getattr(spec, part)
         if getattr(value, field) != (default := getattr(type(value)(), field)):
             spec = replace(spec, **{part: replace(value, **{field: default})})
     return spec
 
 
-class JobRetention(Part):
+class JobRetention(Component):
     """Ended jobs, oldest end first."""
 
     def __init__(self, shared: Shared) -> None:
@@ -56,16 +56,16 @@ class JobRetention(Part):
     def add(self, job: Job) -> list[int]:
         """Take in a job that has ended; return the jobs that are to be dropped for it, oldest first."""
         owner = job.record.owner
-        mine = self._ended.setdefault(owner, OrderedDict())
-        if job.id in mine:
+        owner_jobs = self._ended.setdefault(owner, OrderedDict())
+        if job.id in owner_jobs:
             return []
-        mine[job.id] = len(job.tasks)
+        owner_jobs[job.id] = len(job.tasks)
         self._count(owner, 1, len(job.tasks))
         surplus = []
         while self._jobs > self._config.history_jobs or self._tasks > ENDED_TASKS_MAX:
-            loser = self._who_has_most(owner)
-            oldest, tasks = self._ended[loser].popitem(last=False)
-            self._count(loser, -1, -tasks)
+            victim = self._largest_owner(owner)
+            oldest, tasks = self._ended[victim].popitem(last=False)
+            self._count(victim, -1, -tasks)
             surplus.append(oldest)
         return surplus
 
@@ -76,7 +76,7 @@ class JobRetention(Part):
         if not self._ended[owner]:
             del self._ended[owner], self._tasks_of[owner]
 
-    def _who_has_most(self, owner: str) -> str:
+    def _largest_owner(self, owner: str) -> str:
         """Return the owner with the most ended jobs. Usually it is the owner of the newest one, which saves comparing
         all.
         """

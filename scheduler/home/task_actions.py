@@ -10,25 +10,25 @@ from collections.abc import Callable, Mapping
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
-from scheduler.home.attempts import DEFAULT_OPTIONS, AskOptions, Attempts
+from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Step, advance, with_late_result
-from scheduler.home.notices import tell_step
+from scheduler.home.notices import notify_step
 from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
 from scheduler.model.task import AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.node import Membership
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
-REFUSALS_FREE = 3
+REFUSALS_BEFORE_BACKOFF = 3
 
 
 COUNTED = {
-    Step.ASK: Count.PLACEMENT,
+    Step.REQUEST: Count.PLACEMENT,
     Step.RETRY: Count.RETRY,
     Step.SUCCEED: Count.SUCCEEDED,
     Step.FAIL: Count.FAILED,
@@ -37,14 +37,14 @@ COUNTED = {
 }
 
 
-class TaskActions(Part):
+class TaskActions(Component):
     """Each is durable with the event that brought it about. `changed`: jobs to review at the end of the event."""
 
     def __init__(
         self,
         shared: Shared,
         jobs: Mapping[int, Job],
-        changed: dict[int, None],
+        mark_changed: dict[int, None],
         attempts: Attempts,
         job_ids: JobIds,
         leases: LeaseGranter,
@@ -52,22 +52,24 @@ class TaskActions(Part):
     ) -> None:
         super().__init__(shared)
         self.shared, self.jobs, self.attempts = shared, jobs, attempts
-        self._changed = changed
+        self._changed = mark_changed
         self._job_ids = job_ids
         self._leases = leases
         self._usage = usage
         self.on_final: Callable[[Job, int], None] = lambda _job, _index: None
         """Told of each task that has ended for good."""
-        self.may_run_on: Callable[[str, AllocationId], bool] = lambda _node, _id: False
+        self.may_keep_running: Callable[[str, AllocationId], bool] = lambda _node, _id: False
         """Whether an outdated attempt may run on for now."""
 
-    def ask(self, fx: Effects, job: Job, node: str, reason: str, options: AskOptions = DEFAULT_OPTIONS) -> AllocationId:
+    def request_attempt(
+        self, fx: Effects, job: Job, node: str, reason: str, options: AdmitOptions = DEFAULT_OPTIONS
+    ) -> AllocationId:
         """Write the next attempt of the job's next task, then ask the node."""
         index = job.next_index()
-        self.advance(fx, job, index, Step.ASK, node=node, reason=reason)
+        self.advance(fx, job, index, Step.REQUEST, node=node, reason=reason)
         id_ = AllocationId(job.id, index, job.tasks[index].attempt)
-        self.attempts.ask(fx, id_, node, options)
-        self.watch(fx, node)
+        self.attempts.request_admission(fx, id_, node, options)
+        self.start_grace_if_unreachable(fx, node)
         return id_
 
     def ran_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str, result: Result | None) -> None:
@@ -80,26 +82,26 @@ class TaskActions(Part):
             put_task(fx, job.id, index, job.tasks[index])
             self._usage.ended(fx, job, id_, result)
             return
-        self.advance(fx, job, index, Step.ASK, node=node, reason=reason)
+        self.advance(fx, job, index, Step.REQUEST, node=node, reason=reason)
         self.advance(fx, job, index, Step.START, reason=reason)
         if result is None:
-            self.attempts.follow(fx, id_, node)
+            self.attempts.track(fx, id_, node)
 
-    def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, why: str) -> None:
+    def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Nobody can tell whether a task of a range has begun: its next attempt is not its first."""
-        self.advance(fx, job, index, Step.ASK, node=node)
-        self.advance(fx, job, index, Step.REFUSE, reason=why)
+        self.advance(fx, job, index, Step.REQUEST, node=node)
+        self.advance(fx, job, index, Step.REFUSE, reason=reason)
         put_task(fx, job.id, index, job.tasks[index])
         job.retry_now(index)
 
-    def changed(self, fx: Effects, job: Job) -> None:
+    def mark_changed(self, fx: Effects, job: Job) -> None:
         self._changed[job.id] = None
         fx.job_changed(job.id)
 
-    def gave_out(self, job_id: int) -> bool:
-        return self._job_ids.gave_out(job_id)
+    def has_issued(self, job_id: int) -> bool:
+        return self._job_ids.has_issued(job_id)
 
-    def watch(self, fx: Effects, node: str) -> None:
+    def start_grace_if_unreachable(self, fx: Effects, node: str) -> None:
         """A node that is away already when something is bound to it (after a restart, or by a leader that sees it)."""
         membership = self._view.membership(node)
         if membership in (Membership.FAILED, Membership.LEFT, Membership.UNHEARD):
@@ -127,12 +129,12 @@ class TaskActions(Part):
         job.put(index, new)
         # A member of a gang is given back without its node's answer: it may have run, and its end may still come. And
         # what must not run twice is known not to have run.
-        told_apart = job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
-        if step not in (Step.ADMIT, Step.START, Step.REFUSE) or (step is Step.REFUSE and told_apart):
+        durable_refusal = job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
+        if step not in (Step.ADMIT, Step.START, Step.REFUSE) or (step is Step.REFUSE and durable_refusal):
             put_task(fx, job.id, index, new)
-        tell_step(fx, job, index, old, step, result)
+        notify_step(fx, job, index, old, step, result)
         if step is Step.START:
-            self._usage.began(AllocationId(job.id, index, old.attempt), fx.now)
+            self._usage.on_started(AllocationId(job.id, index, old.attempt), fx.now)
         if new.state.final:
             self.on_final(job, index)
         if index not in job.live and old.node:
@@ -141,7 +143,7 @@ class TaskActions(Part):
                 self._usage.ended(fx, job, id_, result)
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)
-        self.changed(fx, job)
+        self.mark_changed(fx, job)
 
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """An attempt has ended that was cancelled or replaced before: its times and its use are kept."""
@@ -155,7 +157,7 @@ class TaskActions(Part):
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
         """A node has an attempt that no longer counts."""
-        if self._job_ids.gave_out(id_.job) and not self.may_run_on(node, id_):
+        if self._job_ids.has_issued(id_.job) and not self.may_keep_running(node, id_):
             fx.send(node, Stop(id_, "the attempt is outdated"))
 
     def retry_later(self, fx: Effects, job: Job, index: int, pause_s: float) -> None:
@@ -168,11 +170,11 @@ class TaskActions(Part):
 
     def retry_pause_s(self, job: Job) -> float:
         """A job that is refused again and again is tried more slowly: some view of the cluster must be wrong."""
-        excess = job.refusals - REFUSALS_FREE
+        excess = job.refusals - REFUSALS_BEFORE_BACKOFF
         return min(self._config.retry_s * 2 ** min(excess, 30) / 10, self._config.retry_max_s) if excess > 0 else 0.0
 
 
-class HomePart(Part):
+class HomeComponent(Component):
     """The base of the home's parts that change tasks. The home's `jobs` are only read by them."""
 
     def __init__(self, actions: TaskActions) -> None:

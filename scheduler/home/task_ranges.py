@@ -14,11 +14,11 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import META, RANGE, Rows
-from scheduler.home.attempts import AskOptions
+from scheduler.home.attempts import AdmitOptions
 from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
 from scheduler.home.jobs import Job
 from scheduler.home.restart_policy import RestartPolicy
-from scheduler.home.task_actions import HomePart, TaskActions
+from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.messages import (
     MAY_HAVE_RUN,
@@ -33,18 +33,18 @@ from scheduler.model.ranges import Ranges, index_ranges, size
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import (
     FIRST_ATTEMPT,
-    LASTING_S,
-    OF_ALL,
-    OF_KEPT,
+    LONG_RUNNING_S,
     RANGE_TASKS_MAX,
     RANGES,
+    RANGES_FOR_ALL,
+    RANGES_FOR_REUSE,
     RangeId,
-    fits_ranges,
+    can_use_ranges,
 )
 
-SHORT_S = LASTING_S / 2
+SHORT_S = LONG_RUNNING_S / 2
 """Tasks that usually run for longer would mostly leave their ranges."""
-TAKE_BACK_S = 0.2
+RECLAIM_S = 0.2
 """The end of a range is taken back for idle nodes if its own node would need longer than this for it."""
 CHECK_S = 2.0
 """How often a node is asked whether it still has a range."""
@@ -60,13 +60,13 @@ class RangeRecord(msgspec.Struct, frozen=True, array_like=True):
     indices: Ranges
 
 
-class HomeRanges(HomePart):
+class HomeRanges(HomeComponent):
     def __init__(self, actions: TaskActions, restarts: RestartPolicy) -> None:
         super().__init__(actions)
         self._restarts = restarts
         self._bound: dict[RangeId, BoundRange] = {}
         self._numbers = count(1)
-        self._orders = self._retransmitter("range_orders", self._send_orders, QUICK_RETRY_S)
+        self._requests = self._retransmitter("range_orders", self._send_requests, QUICK_RETRY_S)
         self._timers.handle(range_check=self.on_check_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:
@@ -77,52 +77,56 @@ class HomeRanges(HomePart):
             record = msgspec.msgpack.decode(row, type=RangeRecord)
             job = self._jobs.get(record.id.job)
             indices = (index for first, last in record.indices for index in range(first, last + 1))
-            left = {index for index in indices if index not in job.tasks} if job is not None else set()
-            if job is None or not left:
+            unreported = {index for index in indices if index not in job.tasks} if job is not None else set()
+            if job is None or not unreported:
                 fx.delete(META, key)
                 continue
-            bound = BoundRange(record.id, record.node, record.boot_epoch, record.slots, left, fx.now)
+            bound = BoundRange(record.id, record.node, record.boot_epoch, record.slots, unreported, fx.now)
             bound.reason = f"placed on {record.node}"
-            self._follow(fx, job, bound)
+            self._track(fx, job, bound)
 
     # --- binding
 
     def fill(
-        self, fx: Effects, job: Job, node: str, slots: int, all_slots: int, reason: str, options: AskOptions
+        self, fx: Effects, job: Job, node: str, slots: int, all_slots: int, reason: str, options: AdmitOptions
     ) -> None:
         """A node has room for so many of a job's tasks: bind a range to it where that pays, else ask for them singly.
 
         `all_slots`: the room of all nodes that may be about to get some, this one's included.
         """
-        length = _length(job, slots, all_slots) if slots and self._is_worth(job, node) else 0
+        length = _range_length(job, slots, all_slots) if slots and self._should_use_range(job, node) else 0
         if not length:
             for _ in range(slots):
-                self._task_actions.ask(fx, job, node, reason, options)
+                self._task_actions.request_attempt(fx, job, node, reason, options)
             return
-        places = job.take_open(length)
+        positions = job.take_open(length)
         id_ = RangeId(job.id, self._boot_epoch, next(self._numbers))
-        left = {job.indices[place] for first, last in places for place in range(first, last + 1)}
-        bound = BoundRange(id_, node, self._view.boot_epoch(node), slots, left, fx.now, length, reason, job.record)
-        bound.order = BindRange(id_, self._attempts.order_for(job, (), bound.boot_epoch, options), places, slots)
+        unreported = {job.indices[position] for first, last in positions for position in range(first, last + 1)}
+        bound = BoundRange(
+            id_, node, self._view.boot_epoch(node), slots, unreported, fx.now, length, reason, job.record
+        )
+        bound.request = BindRange(
+            id_, self._attempts.make_admit_request(job, (), bound.boot_epoch, options), positions, slots
+        )
         end_s = fx.now + expected_run_s(job.spec, self._config)
         self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
-        self._follow(fx, job, bound)
+        self._track(fx, job, bound)
         self._write(fx, bound)
 
-    def _is_worth(self, job: Job, name: str) -> bool:
+    def _should_use_range(self, job: Job, name: str) -> bool:
         node = self._view.get(name) if job.spec.array is not None else None
         offered = node.labels.get(RANGES) if node is not None else None
-        able = offered == OF_ALL or (offered == OF_KEPT and job.spec.shares_containers)
-        short = job.pace.run_s < SHORT_S and name not in job.pace.singly_on
-        return able and short and not job.has_retries and fits_ranges(job.spec)
+        supported = offered == RANGES_FOR_ALL or (offered == RANGES_FOR_REUSE and job.spec.shares_containers)
+        short = job.range_sizer.run_s < SHORT_S and name not in job.range_sizer.no_range_nodes
+        return supported and short and not job.has_retries and can_use_ranges(job.spec)
 
-    def _follow(self, fx: Effects, job: Job, bound: BoundRange) -> None:
+    def _track(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         self._bound[bound.id] = job.ranges[bound.id] = bound
-        bound.heard_s = fx.now
-        self._orders.send(bound.node, bound.id)
+        bound.last_contact_s = fx.now
+        self._requests.send(bound.node, bound.id)
         self._timers.set(("range_check", bound.id), fx.now + CHECK_S)
-        self._task_actions.watch(fx, bound.node)
-        self._task_actions.changed(fx, job)
+        self._task_actions.start_grace_if_unreachable(fx, bound.node)
+        self._task_actions.mark_changed(fx, job)
 
     # --- what nodes say
 
@@ -137,84 +141,86 @@ class HomeRanges(HomePart):
             return
         job = self._jobs[progress.id.job]
         self._view.release(("range", bound.id))
-        bound.order, bound.heard_s, bound.slots = None, fx.now, min(bound.slots, progress.slots)
+        bound.request, bound.last_contact_s, bound.slots = None, fx.now, min(bound.slots, progress.slots)
         if status.keep <= bound.keep:
-            self._orders.acknowledge(node, bound.id)
+            self._requests.acknowledge(node, bound.id)
         if progress.cause:
-            job.pace.singly_on |= {node}
+            job.range_sizer.no_range_nodes |= {node}
         for index, result in progress.ended:
-            if _has_begun(bound, index):
+            if _mark_started(bound, index):
                 self._task_actions.ran_in_range(fx, job, index, node, bound.reason, result)
                 if index in job.live:
                     self._restarts.attempt_ended(fx, job, index, result)
-        for index in progress.lasting:
-            self._lasts(fx, job, bound, index)
-        self._give_up(fx, job, bound, progress.unknown, f"node {node} cannot determine whether the task ran")
-        self._give_back(fx, job, bound, progress.untouched)
+        for index in progress.long_running:
+            self._promote_task(fx, job, bound, index)
+        self._retry_unknown(fx, job, bound, progress.unknown, f"node {node} cannot determine whether the task ran")
+        self._return_unstarted(fx, job, bound, progress.untouched)
         self._settle(fx, job, bound)
 
-    def on_refused(self, fx: Effects, node: str, answer: RangeRefused) -> None:
-        bound = self._bound.get(answer.id)
+    def on_refused(self, fx: Effects, node: str, response: RangeRefused) -> None:
+        bound = self._bound.get(response.id)
         if bound is None or bound.node != node:
             return
-        job = self._jobs[answer.id.job]
+        job = self._jobs[response.id.job]
         # No former agent can have got a range that was bound since the present one started.
-        is_newer = bound.order is not None and fx.now - bound.bound_s < answer.up_s
-        if answer.cause in MAY_HAVE_RUN and not (answer.cause == NODE_RESTARTED and is_newer):
-            self._lose(fx, bound, f"{node} refused: {answer.cause}")
+        is_newer = bound.request is not None and fx.now - bound.bound_s < response.up_s
+        if response.cause in MAY_HAVE_RUN and not (response.cause == NODE_RESTARTED and is_newer):
+            self._on_range_lost(fx, bound, f"{node} refused: {response.cause}")
             return
-        job.pace.run_s = max(job.pace.run_s, SHORT_S)  # single tasks come next: their refusals are told, and paced
-        self._give_back(fx, job, bound, tuple(bound.left))
+        job.range_sizer.run_s = max(
+            job.range_sizer.run_s, SHORT_S
+        )  # single tasks come next: their refusals are told, and paced
+        self._return_unstarted(fx, job, bound, tuple(bound.left))
         self._settle(fx, job, bound)
 
-    def heard_of(self, fx: Effects, node: str, id_: AllocationId) -> None:
+    def on_allocation_reported(self, fx: Effects, node: str, id_: AllocationId) -> None:
         """A node speaks of an allocation. It may be a task that lasts, of which the word is still on its way."""
         job = self._jobs.get(id_.job)
         if job is None or id_.attempt != FIRST_ATTEMPT:
             return
         bound = next((each for each in job.ranges.values() if each.node == node and id_.index in each.left), None)
         if bound is not None:
-            self._lasts(fx, job, bound, id_.index)
+            self._promote_task(fx, job, bound, id_.index)
             self._settle(fx, job, bound)
 
-    def _lasts(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
-        if _has_begun(bound, index):
-            job.pace.add(2 * LASTING_S)
+    def _promote_task(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
+        if _mark_started(bound, index):
+            job.range_sizer.add(2 * LONG_RUNNING_S)
             self._task_actions.ran_in_range(fx, job, index, bound.node, bound.reason, None)
 
-    def _give_back(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int]) -> None:
-        if untouched := bound.left.intersection(indices):
-            bound.left -= untouched
-            job.give_back(untouched)
+    def _return_unstarted(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int]) -> None:
+        if unstarted := bound.left.intersection(indices):
+            bound.left -= unstarted
+            job.return_unstarted(unstarted)
             self._write(fx, bound)
 
-    def _give_up(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int], why: str) -> None:
+    def _retry_unknown(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int], reason: str) -> None:
         """These may have run: their first attempts are used up, at the cost of no try."""
         for index in sorted(bound.left.intersection(indices)):
             if not job.is_cancelled(index):
                 bound.left.remove(index)
-                self._task_actions.may_have_run_in_range(fx, job, index, bound.node, why)
-        self._give_back(fx, job, bound, indices)
+                self._task_actions.may_have_run_in_range(fx, job, index, bound.node, reason)
+        self._return_unstarted(fx, job, bound, indices)
 
-    def _lose(self, fx: Effects, bound: BoundRange, why: str) -> None:
+    def _on_range_lost(self, fx: Effects, bound: BoundRange, reason: str) -> None:
         job = self._jobs[bound.id.job]
-        self._give_up(fx, job, bound, tuple(bound.left), why)
+        self._retry_unknown(fx, job, bound, tuple(bound.left), reason)
         self._settle(fx, job, bound)
 
     def _settle(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         """After a change: forget a range of which nothing is left, and let the next ones learn from it."""
-        self._task_actions.changed(fx, job)
+        self._task_actions.mark_changed(fx, job)
         if bound.left:
             return
         self._drop(fx, job, bound)
-        job.pace.learn(bound)
+        job.range_sizer.learn(bound)
         if not job.open_count and job.ranges:
-            self._take_back(fx.now, max(job.ranges.values(), key=lambda each: each.needs_s(fx.now)))
+            self._reclaim_tail(fx.now, max(job.ranges.values(), key=lambda each: each.remaining_s(fx.now)))
 
-    def _take_back(self, now: float, busy: BoundRange) -> None:
+    def _reclaim_tail(self, now: float, busy: BoundRange) -> None:
         """Slots are free and nothing waits for them: they get half of what another range has not begun."""
-        spare = (busy.keep - busy.begun - busy.slots) // 2
-        if spare > 0 and busy.needs_s(now) > TAKE_BACK_S:
+        spare = (busy.keep - busy.started - busy.slots) // 2
+        if spare > 0 and busy.remaining_s(now) > RECLAIM_S:
             self._shorten(busy, busy.keep - spare)
 
     # --- jobs, members and timers
@@ -230,33 +236,33 @@ class HomeRanges(HomePart):
             self._drop(fx, job, bound)
 
     def on_up(self, node: str) -> None:
-        self._orders.resend_all(node)
+        self._requests.resend_all(node)
 
     def on_lost(self, fx: Effects, node: str) -> None:
         for bound in [each for each in self._bound.values() if each.node == node]:
-            self._lose(fx, bound, f"node {node} failed")
+            self._on_range_lost(fx, bound, f"node {node} failed")
 
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:
         """Ask its node again. One that owes an answer for too long gets no more of the job's ranges."""
         bound = self._bound[id_]
-        if not self._attempts.owes_answer(bound.node, bound.order is not None):
-            bound.heard_s = fx.now
-        elif fx.now > bound.heard_s + self._attempts.answer_s:
-            self._jobs[id_.job].pace.singly_on |= {bound.node}
-            self._lose(fx, bound, f"node {bound.node} did not respond")
+        if not self._attempts.owes_response(bound.node, bound.request is not None):
+            bound.last_contact_s = fx.now
+        elif fx.now > bound.last_contact_s + self._attempts.response_timeout_s:
+            self._jobs[id_.job].range_sizer.no_range_nodes |= {bound.node}
+            self._on_range_lost(fx, bound, f"node {bound.node} did not respond")
             return
-        self._orders.send(bound.node, id_)
+        self._requests.send(bound.node, id_)
         self._timers.set(("range_check", id_), fx.now + CHECK_S)
 
     def flush(self, fx: Effects) -> None:
-        self._orders.flush(fx)
+        self._requests.flush(fx)
 
     # --- inside
 
     def _shorten(self, bound: BoundRange, keep: int) -> None:
         if keep < bound.keep:
             bound.keep = keep
-            self._orders.send(bound.node, bound.id)
+            self._requests.send(bound.node, bound.id)
 
     def _write(self, fx: Effects, bound: BoundRange) -> None:
         record = RangeRecord(
@@ -268,26 +274,28 @@ class HomeRanges(HomePart):
         del self._bound[bound.id], job.ranges[bound.id]
         fx.delete(META, f"{RANGE}{bound.id}")
         self._view.release(("range", bound.id))
-        self._orders.acknowledge(bound.node, bound.id)
+        self._requests.acknowledge(bound.node, bound.id)
         self._timers.cancel(("range_check", bound.id))
 
-    def _send_orders(self, fx: Effects, node: str, ids: list[RangeId]) -> None:
+    def _send_requests(self, fx: Effects, node: str, ids: list[RangeId]) -> None:
         for bound in map(self._bound.__getitem__, ids):
-            is_new = bound.order is not None and bound.keep == size(bound.order.places)
-            fx.send(node, bound.order if bound.order and is_new else CheckRange(bound.id, bound.boot_epoch, bound.keep))
+            is_new = bound.request is not None and bound.keep == size(bound.request.positions)
+            fx.send(
+                node, bound.request if bound.request and is_new else CheckRange(bound.id, bound.boot_epoch, bound.keep)
+            )
 
 
-def _length(job: Job, slots: int, all_slots: int) -> int:
+def _range_length(job: Job, slots: int, all_slots: int) -> int:
     """Return how many tasks a range gets: its share of the open ones; none where these may be long and all fit."""
-    share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.pace.known else 0)
-    length = min(share, slots * job.pace.per_slot, job.open_count, RANGE_TASKS_MAX)
-    return length if length > slots or (length == slots and job.pace.known) else 0
+    share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.range_sizer.known else 0)
+    length = min(share, slots * job.range_sizer.per_slot, job.open_count, RANGE_TASKS_MAX)
+    return length if length > slots or (length == slots and job.range_sizer.known) else 0
 
 
-def _has_begun(bound: BoundRange, index: int) -> bool:
+def _mark_started(bound: BoundRange, index: int) -> bool:
     """Take a task that has begun out of its range; False if that was known."""
     if index not in bound.left:
         return False
     bound.left.remove(index)
-    bound.begun += 1
+    bound.started += 1
     return True

@@ -17,7 +17,7 @@ from msgspec.structs import astuple, fields
 from scheduler.model.job import State
 from scheduler.model.task import Result, TaskRecord
 
-PACKED_FROM = 1000
+PACKED_TASKS_MIN = 1000
 """Tasks of an array; for fewer it saves nothing worth the time."""
 BLOCK_TASKS = 256
 LOOSE_PER_MISSING = 4
@@ -56,23 +56,23 @@ class PackedRecords(Mapping[int, TaskRecord]):
         self._count += 1
         self.others.pop(index, None)
 
-    def _pack(self, place: int, values: bytes) -> None:
-        number, within = divmod(place, BLOCK_TASKS)
-        first = place - within
+    def _pack(self, position: int, values: bytes) -> None:
+        number, offset = divmod(position, BLOCK_TASKS)
+        first = position - offset
         end = min(first + BLOCK_TASKS, len(self._indices))
         self._is_packed += bytes(max(0, end - len(self._is_packed)))
-        self._is_packed[place] = True
+        self._is_packed[position] = True
         loose = self._loose.setdefault(number, {})
-        loose[within] = values
+        loose[offset] = values
         if len(loose) >= LOOSE_PER_MISSING * self._is_packed.count(0, first, end):
-            former = _opened(self._blocks[number]) if number in self._blocks else {}
+            former = _decompress(self._blocks[number]) if number in self._blocks else {}
             self._blocks[number] = zlib.compress(_encode({**former, **self._loose.pop(number)}), 1)
 
     def __getitem__(self, index: int) -> TaskRecord:
         if index in self.others or not self._has_packed(index):
             return self.others[index]
-        number, within = divmod(self._indices.index(index), BLOCK_TASKS)
-        values = list(_decode(self._loose.get(number, {}).get(within) or _opened(self._blocks[number])[within]))
+        number, offset = divmod(self._indices.index(index), BLOCK_TASKS)
+        values = list(_decode(self._loose.get(number, {}).get(offset) or _decompress(self._blocks[number])[offset]))
         values[_RESULT] = Result(*values[_RESULT])
         return TaskRecord(*values)
 
@@ -90,11 +90,11 @@ class PackedRecords(Mapping[int, TaskRecord]):
         return compress(self._indices, self._is_packed)
 
     def _has_packed(self, index: int) -> bool:
-        place = self._indices.index(index) if index in self._indices else len(self._is_packed)
-        return place < len(self._is_packed) and bool(self._is_packed[place])
+        position = self._indices.index(index) if index in self._indices else len(self._is_packed)
+        return position < len(self._is_packed) and bool(self._is_packed[position])
 
 
 @lru_cache(maxsize=4)
-def _opened(block: bytes) -> Mapping[int, bytes]:
+def _decompress(block: bytes) -> Mapping[int, bytes]:
     """Lists of tasks go through a block in order, so the last few stay open."""
     return _decode_block(zlib.decompress(block))

@@ -22,24 +22,24 @@ class TopologySpread:
         self._view = view
         self._placement = placement = job.spec.placement
         self._label = placement.spread or placement.prefer_spread
-        self._on = Counter(job.tasks[index].node for index in job.live)
-        self._own = tuple(
+        self._by_node = Counter(job.tasks[index].node for index in job.live)
+        self._sibling_constraints = tuple(
             each for each in affinity_constraints(job.spec, job.id) if each not in affinity_constraints(job.spec)
         )
-        self._under: dict[str, int] = {}
+        self._by_value: dict[str, int] = {}
         if self._label:
-            self._under = dict.fromkeys(view.values(self._label, job.spec.request, requirements(job.spec)), 0)
-            for node, count in self._on.items():
+            self._by_value = dict.fromkeys(view.label_values(self._label, job.spec.request, requirements(job.spec)), 0)
+            for node, count in self._by_node.items():
                 self._count(node, count)
 
     def add(self, node: str) -> None:
-        self._on[node] += 1
+        self._by_node[node] += 1
         self._count(node, 1)
 
     def _count(self, node: str, count: int) -> None:
         value = self._value(node)
-        if value in self._under:
-            self._under[value] += count
+        if value in self._by_value:
+            self._by_value[value] += count
 
     def _value(self, node: str) -> str:
         known = self._view.get(node)
@@ -48,18 +48,18 @@ class TopologySpread:
     def constraints(self) -> tuple[Constraint, ...]:
         """Return what the next task's node must be, besides the spec's own requirements."""
         if not self._label:
-            return self._own
-        least = min(self._under.values(), default=0)
-        values = tuple(value for value, count in self._under.items() if count == least)
+            return self._sibling_constraints
+        minimum = min(self._by_value.values(), default=0)
+        values = tuple(value for value, count in self._by_value.items() if count == minimum)
         soft = not self._placement.spread
-        return (*self._own, Constraint(self._label, Operator.EVEN, values, soft))
+        return (*self._sibling_constraints, Constraint(self._label, Operator.EVEN, values, soft))
 
     def allowed_on(self, node: str, count: int) -> int:
         """Return how many of `count` more tasks the hard rules allow on a node."""
         placement = self._placement
         if placement.per_node:
-            count = min(count, placement.per_node - self._on[node])
+            count = min(count, placement.per_node - self._by_node[node])
         if placement.spread:
-            under = self._under.get(self._value(node))
-            count = min(count, min(self._under.values()) + 1 - under) if under is not None else 0
+            current = self._by_value.get(self._value(node))
+            count = min(count, min(self._by_value.values()) + 1 - current) if current is not None else 0
         return max(0, count)

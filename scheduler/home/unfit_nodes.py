@@ -17,7 +17,7 @@ from scheduler.model.job import Constraint, Operator
 
 EXCLUDED_MAX = 64
 """The most nodes that are excluded, as their names are sent with the job. Of more, the newest ones count."""
-TOLD_MAX = 3
+DESCRIBED_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,14 +25,14 @@ class UnfitNodes:
     config: SchedulerConfig
     timers: Timers
 
-    def exclude(self, fx: Effects, job: Job, node: str, why: str, next_try_s: float | None = None) -> None:
+    def exclude(self, fx: Effects, job: Job, node: str, reason: str, next_try_s: float | None = None) -> None:
         """Ask other nodes for this job's tasks for a while: until after the next try, where that has its own pause."""
         former = job.unfit.pop(node, None)
         times = former.times + 1 if former is not None else 0
         pause_s = min(self.config.restart_s * 2 ** min(times, 30), self.config.retry_max_s)
         if next_try_s is not None:
             pause_s = next_try_s + self.config.restart_s
-        job.unfit[node] = UnfitNode(why, fx.now + pause_s, times)
+        job.unfit[node] = UnfitNode(reason, fx.now + pause_s, times)
         while len(job.unfit) > EXCLUDED_MAX:
             del job.unfit[next(iter(job.unfit))]
         job.queue_status.wanted = -1  # the leader is to hear of it
@@ -50,7 +50,7 @@ class UnfitNodes:
             self.timers.set(("unfit_nodes", job.id), due_s)
 
 
-def not_unfit(job: Job) -> tuple[Constraint, ...]:
+def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
     """Return the constraint that excludes nodes which recently could not run this job's tasks."""
     if not job.unfit:
         return ()
@@ -61,10 +61,10 @@ def not_unfit(job: Job) -> tuple[Constraint, ...]:
 def describe_unfit(job: Job, now: float) -> list[str]:
     """Say which nodes could not run it, why, and when they are asked again."""
     excluded = [(name, each) for name, each in job.unfit.items() if each.excluded]
-    said = [
+    descriptions = [
         f"{name} could not run the task: {each.why}"
         + (f" (retrying in {max(0.0, each.until_s - now):.0f} s)" if now < each.until_s else "")
-        for name, each in islice(excluded, TOLD_MAX)
+        for name, each in islice(excluded, DESCRIBED_MAX)
     ]
-    more = len(excluded) - len(said)
-    return [*said, f"{more} more node{'s' * (more != 1)} could not run it either"] if more else said
+    more = len(excluded) - len(descriptions)
+    return [*descriptions, f"{more} more node{'s' * (more != 1)} could not run it either"] if more else descriptions

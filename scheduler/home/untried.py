@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from scheduler.model.ranges import Ranges, common, joined, size, without
+from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_ranges, union_ranges
 
 
 class UntriedTasks:
@@ -22,8 +22,8 @@ class UntriedTasks:
         self.open_count = 0 if locked else count
 
     @property
-    def every(self) -> Ranges:
-        return joined(self._open, self.held, self.locked)
+    def all_positions(self) -> Ranges:
+        return union_ranges(self._open, self.held, self.locked)
 
     def take(self) -> int:
         """Take the first that is open: it is to be tried."""
@@ -46,28 +46,28 @@ class UntriedTasks:
             count -= last - first + 1
         return tuple(taken)
 
-    def add(self, places: Ranges, holds: Ranges) -> None:
+    def add(self, positions: Ranges, holds: Ranges) -> None:
         """Have these wait again that were taken, as open ones unless they are held."""
-        self._sort(joined(self._open, self.held, places), holds)
+        self._split_by_holds(union_ranges(self._open, self.held, positions), holds)
 
-    def unlock(self, places: Ranges, holds: Ranges) -> None:
+    def unlock(self, positions: Ranges, holds: Ranges) -> None:
         """Unlock these tasks, except those that are held."""
-        unlocked = common(self.locked, places)
-        self.locked = without(self.locked, unlocked)
+        unlocked = intersect_ranges(self.locked, positions)
+        self.locked = subtract_ranges(self.locked, unlocked)
         self.add(unlocked, holds)
 
-    def apply(self, holds: Ranges) -> None:
+    def apply_holds(self, holds: Ranges) -> None:
         """Hold back what `holds` has, and nothing else."""
-        self._sort(joined(self._open, self.held), holds)
+        self._split_by_holds(union_ranges(self._open, self.held), holds)
 
-    def remove(self, places: Ranges) -> None:
+    def remove(self, positions: Ranges) -> None:
         """These are not to be tried any more, or were before."""
-        self.locked, self.held = without(self.locked, places), without(self.held, places)
-        self._set_open(without(tuple(self._open), places))
+        self.locked, self.held = subtract_ranges(self.locked, positions), subtract_ranges(self.held, positions)
+        self._set_open(subtract_ranges(tuple(self._open), positions))
 
-    def _sort(self, waiting: Ranges, holds: Ranges) -> None:
-        self.held = common(waiting, holds)
-        self._set_open(without(waiting, holds))
+    def _split_by_holds(self, waiting: Ranges, holds: Ranges) -> None:
+        self.held = intersect_ranges(waiting, holds)
+        self._set_open(subtract_ranges(waiting, holds))
 
     def _set_open(self, ranges: Ranges) -> None:
         self._open, self.open_count = deque(ranges), size(ranges)

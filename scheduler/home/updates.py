@@ -21,14 +21,14 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.errors import ForOperators, NotPossible
+from scheduler.model.errors import OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
-from scheduler.model.ranges import Ranges, has
+from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import LIMITS, TIME
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 REPEAT_S = 1.0
 TIMEOUT_S = 8.0
@@ -49,7 +49,7 @@ class UpdateStatus(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingUpdate:
     """One change of a job: `spec` is what the waiting ones are asked to take; its time limit only if `timed`."""
 
     revision: int
@@ -58,12 +58,12 @@ class _Asked:
     timed: bool
     deadline_s: float
     waiting: dict[AllocationId, str]
-    taken: dict[AllocationId, str] = field(default_factory=dict)
+    applied: dict[AllocationId, str] = field(default_factory=dict)
     refusals: list[str] = field(default_factory=list)
-    going_back: bool = False
+    rolling_back: bool = False
 
 
-class JobUpdates(Part):
+class JobUpdates(Component):
     """The home's part. `commit` makes a spec the job's own, durably."""
 
     def __init__(
@@ -73,7 +73,7 @@ class JobUpdates(Part):
         self._jobs = jobs
         self._revision = shared.boot_epoch * REVISIONS_PER_BOOT
         self._commit = commit
-        self._asked: dict[int, _Asked] = {}
+        self._in_progress: dict[int, _PendingUpdate] = {}
         self._outcomes: OrderedDict[int, UpdateStatus] = OrderedDict()
         self._timers.handle(job_updates=self.on_timer)
 
@@ -81,176 +81,180 @@ class JobUpdates(Part):
         """Ask the nodes, or change the job at once where nothing of it runs; return the change's revision. Raises
         NotPossible or ForOperators, with nothing changed."""
         self._check(job, event.spec)
-        of_queue = event.spec != job.spec and _is_of_queue(job.spec, event.spec)
-        if event.tasks and (of_queue or event.spec.queueing != job.spec.queueing):
-            raise NotPossible(
+        queue_only = event.spec != job.spec and _is_queue_only_change(job.spec, event.spec)
+        if event.tasks and (queue_only or event.spec.queueing != job.spec.queueing):
+            raise OperationNotAllowed(
                 f"Cannot change queueing options for individual tasks of job {job.id}. Update the whole job."
             )
-        timed = event.timed or event.spec.time_limit_s != job.spec.time_limit_s
-        waiting = {} if of_queue and not timed else self._concerned(job, event.tasks)
+        timed = event.sets_time_limit or event.spec.time_limit_s != job.spec.time_limit_s
+        waiting = {} if queue_only and not timed else self._affected_attempts(job, event.tasks)
         if timed:
             self._check_time_limit(job, event, waiting)
         self._revision += 1
         revision = self._revision
-        asked = _Asked(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting)
-        self._asked[job.id] = asked
+        update = _PendingUpdate(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting)
+        self._in_progress[job.id] = update
         self._outcomes[job.id] = UpdateStatus(revision)
-        self._send_pending(fx, job.id, asked)
-        self._settle(fx, job.id, asked)
+        self._send_pending(fx, job.id, update)
+        self._settle(fx, job.id, update)
         return revision
 
     def _check(self, job: Job, spec: JobSpec) -> None:
         if job.finished:
-            raise NotPossible(f"Cannot update job {job.id}: it has finished.")
-        if job.id in self._asked:
-            raise NotPossible(f"Another update of job {job.id} is in progress. Try again in a moment.")
+            raise OperationNotAllowed(f"Cannot update job {job.id}: it has finished.")
+        if job.id in self._in_progress:
+            raise OperationNotAllowed(f"Another update of job {job.id} is in progress. Try again in a moment.")
         if spec.queueing != job.spec.queueing and not job.waiting:
-            raise NotPossible(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
+            raise OperationNotAllowed(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
         if job.tasks and _layout(spec) != _layout(job.spec):
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Cannot change the node count, task count or aftercorr dependency of job {job.id}: it has already "
                 "been placed. Submit the job again."
             )
 
     def _check_time_limit(self, job: Job, event: UpdateJob, running: Mapping[AllocationId, str]) -> None:
         if event.tasks and job.spec.gang is not None:
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Cannot change the time limit of individual tasks of job {job.id}: it is a gang. Update the whole job."
             )
-        if running and not event.timed and event.spec.queueing.partition != job.spec.queueing.partition:
-            raise NotPossible(
+        if running and not event.sets_time_limit and event.spec.queueing.partition != job.spec.queueing.partition:
+            raise OperationNotAllowed(
                 f"The new partition would change the time limit of the running tasks of job {job.id}. "
                 "Set the limit explicitly with --time."
             )
         if job.ranges and not event.tasks:
-            raise NotPossible(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
+            raise OperationNotAllowed(
+                f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first."
+            )
         for id_, name in running.items():
             limit_s, node = job.record.time_limit_of(id_.index, id_.attempt), self._view.get(name)
             if limit_s == event.spec.time_limit_s:
                 continue
             if not event.operator and is_longer(event.spec.time_limit_s, limit_s):
-                raise ForOperators(
+                raise OperatorRequired(
                     "Only operators can extend the time limit of a running job. "
                     f"The limit of job {job.id} is {limit_s:g} seconds."
                 )
             if node is None or TIME not in node.labels.get(LIMITS, "").split(","):
-                raise NotPossible(
+                raise OperationNotAllowed(
                     f"Cannot change the time limit of job {job.id}: it runs on node {name}, whose release does not "
                     "support that."
                 )
 
-    def _concerned(self, job: Job, tasks: Ranges) -> dict[AllocationId, str]:
-        indices = [index for index in job.live if not tasks or has(tasks, index)]
+    def _affected_attempts(self, job: Job, tasks: Ranges) -> dict[AllocationId, str]:
+        indices = [index for index in job.live if not tasks or ranges_contain(tasks, index)]
         if tasks and not indices:
-            raise NotPossible(f"None of the selected tasks of job {job.id} is running.")
+            raise OperationNotAllowed(f"None of the selected tasks of job {job.id} is running.")
         if len(indices) > TASKS_MAX:
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Job {job.id} has {len(indices)} running tasks, but at most {TASKS_MAX} can be updated at once."
             )
         for each in indices:
             if phase_of(job.tasks[each]) is not Phase.RUNNING:
-                raise NotPossible(f"Task {each} of job {job.id} is starting. Try again in a moment.")
+                raise OperationNotAllowed(f"Task {each} of job {job.id} is starting. Try again in a moment.")
         return {AllocationId(job.id, each, job.tasks[each].attempt): job.tasks[each].node for each in indices}
 
     def status(self, job_id: int) -> UpdateStatus:
         """Return how the job's last change goes or went; raises NotPossible where there was none."""
         if job_id not in self._outcomes:
-            raise NotPossible(f"No update of job {job_id} was found.")
+            raise OperationNotAllowed(f"No update of job {job_id} was found.")
         return self._outcomes[job_id]
 
-    def on_tasks_updated(self, fx: Effects, node: str, answer: TasksUpdated) -> None:
+    def on_tasks_updated(self, fx: Effects, node: str, response: TasksUpdated) -> None:
         """A node took the change for these tasks, or refused it."""
-        asked = self._asked.get(answer.job)
-        if asked is None or answer.revision != asked.revision:
+        update = self._in_progress.get(response.job)
+        if update is None or response.revision != update.revision:
             return
-        for index, attempt in answer.tasks:
-            id_ = AllocationId(answer.job, index, attempt)
-            if asked.waiting.get(id_) != node:
+        for index, attempt in response.tasks:
+            id_ = AllocationId(response.job, index, attempt)
+            if update.waiting.get(id_) != node:
                 continue
-            del asked.waiting[id_]
-            if not answer.cause:
-                asked.taken[id_] = node
-            elif self._jobs[answer.job].current(id_, node):
-                amounts = f": needs {answer.need} more, free {answer.free}" if answer.need or answer.free else ""
-                keeps = " keeps the new limits" if asked.going_back else ""
-                asked.refusals.append(f"task {index} on {node}{keeps}: {answer.cause}{amounts}")
-        self._settle(fx, answer.job, asked)
+            del update.waiting[id_]
+            if not response.cause:
+                update.applied[id_] = node
+            elif self._jobs[response.job].is_current(id_, node):
+                amounts = (
+                    f": needs {response.need} more, free {response.free}" if response.need or response.free else ""
+                )
+                note = " keeps the new limits" if update.rolling_back else ""
+                update.refusals.append(f"task {index} on {node}{note}: {response.cause}{amounts}")
+        self._settle(fx, response.job, update)
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
         """Ask again those that did not answer; in the end, count that as a refusal."""
-        asked, job = self._asked.get(job_id), self._jobs.get(job_id)
-        if asked is None:
+        update, job = self._in_progress.get(job_id), self._jobs.get(job_id)
+        if update is None:
             return
-        for id_, node in list(asked.waiting.items()):
-            if job is None or not job.current(id_, node):
-                del asked.waiting[id_]
-            elif fx.now >= asked.deadline_s:
-                del asked.waiting[id_]
-                asked.taken[id_] = node  # it may have, so it is asked to go back
-                may = " may keep the new limits" if asked.going_back else ""
-                asked.refusals.append(f"task {id_.index} on {node}{may}: no response")
-        self._send_pending(fx, job_id, asked)
-        self._settle(fx, job_id, asked)
+        for id_, node in list(update.waiting.items()):
+            if job is None or not job.is_current(id_, node):
+                del update.waiting[id_]
+            elif fx.now >= update.deadline_s:
+                del update.waiting[id_]
+                update.applied[id_] = node  # it may have, so it is asked to go back
+                note = " may keep the new limits" if update.rolling_back else ""
+                update.refusals.append(f"task {id_.index} on {node}{note}: no response")
+        self._send_pending(fx, job_id, update)
+        self._settle(fx, job_id, update)
 
-    def _send_pending(self, fx: Effects, job_id: int, asked: _Asked) -> None:
+    def _send_pending(self, fx: Effects, job_id: int, update: _PendingUpdate) -> None:
         by_node: dict[tuple[str, float | None], list[tuple[int, int]]] = {}
-        for id_, node in asked.waiting.items():
-            own_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
-            limit_s = asked.spec.time_limit_s if asked.timed and not asked.going_back else own_s
+        for id_, node in update.waiting.items():
+            current_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
+            limit_s = update.spec.time_limit_s if update.timed and not update.rolling_back else current_s
             by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
         for (node, limit_s), tasks in by_node.items():
-            spec = msgspec.structs.replace(asked.spec, time_limit_s=limit_s)
-            fx.send(node, UpdateTasks(job_id, asked.revision, spec, tuple(tasks)))
+            spec = msgspec.structs.replace(update.spec, time_limit_s=limit_s)
+            fx.send(node, UpdateTasks(job_id, update.revision, spec, tuple(tasks)))
         if by_node:
             self._timers.set(("job_updates", job_id), fx.now + REPEAT_S)
 
-    def _settle(self, fx: Effects, job_id: int, asked: _Asked) -> None:
+    def _settle(self, fx: Effects, job_id: int, update: _PendingUpdate) -> None:
         """When all have answered: keep the change, or have it undone."""
-        if asked.waiting:
+        if update.waiting:
             return
         job = self._jobs.get(job_id)
-        if asked.refusals and asked.taken and not asked.going_back and job is not None:
-            self._go_back(fx, job, asked)
+        if update.refusals and update.applied and not update.rolling_back and job is not None:
+            self._roll_back(fx, job, update)
             return
-        del self._asked[job_id]
+        del self._in_progress[job_id]
         self._timers.cancel(("job_updates", job_id))
-        if not asked.refusals and job is not None:
-            self._keep(fx, job, asked)
-        self._outcomes[job_id] = UpdateStatus(asked.revision, True, len(asked.taken), tuple(asked.refusals))
+        if not update.refusals and job is not None:
+            self._commit_update(fx, job, update)
+        self._outcomes[job_id] = UpdateStatus(update.revision, True, len(update.applied), tuple(update.refusals))
         self._outcomes.move_to_end(job_id)
         while len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)
         fx.job_changed(job_id)
 
-    def _keep(self, fx: Effects, job: Job, asked: _Asked) -> None:
-        if asked.timed:
-            job.record = msgspec.structs.replace(job.record, own_time_limits=_own_time_limits(job, asked))
-        if asked.whole_job:
-            self._commit(fx, job, asked.spec)
-        elif asked.timed:
+    def _commit_update(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
+        if update.timed:
+            job.record = msgspec.structs.replace(job.record, own_time_limits=_time_limit_overrides(job, update))
+        if update.whole_job:
+            self._commit(fx, job, update.spec)
+        elif update.timed:
             put_job(fx, job.record)
 
-    def _go_back(self, fx: Effects, job: Job, asked: _Asked) -> None:
+    def _roll_back(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         self._revision += 1
-        asked.revision, asked.spec, asked.going_back = self._revision, job.spec, True
-        asked.waiting, asked.taken = asked.taken, {}
-        asked.deadline_s = fx.now + TIMEOUT_S
-        self._send_pending(fx, job.id, asked)
+        update.revision, update.spec, update.rolling_back = self._revision, job.spec, True
+        update.waiting, update.applied = update.applied, {}
+        update.deadline_s = fx.now + TIMEOUT_S
+        self._send_pending(fx, job.id, update)
 
 
 def is_longer(limit_s: float | None, other_s: float | None) -> bool:
     return (limit_s or inf) > (other_s or inf)
 
 
-def _own_time_limits(job: Job, asked: _Asked) -> tuple[tuple[int, int, float | None], ...]:
+def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, int, float | None], ...]:
     """Return those that differ from the job's after a change; also of tasks that began while their nodes were asked."""
     limits = {(index, attempt): limit_s for index, attempt, limit_s in job.record.own_time_limits}
     for index in job.live:  # these last, so that it is ended ones that are forgotten
         id_ = index, job.tasks[index].attempt
         limits[id_] = limits.pop(id_, job.spec.time_limit_s)
-    limits |= {(id_.index, id_.attempt): asked.spec.time_limit_s for id_ in asked.taken}
-    usual_s = asked.spec.time_limit_s if asked.whole_job else job.spec.time_limit_s
-    return tuple((*id_, limit_s) for id_, limit_s in limits.items() if limit_s != usual_s)[-TASKS_MAX:]
+    limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
+    job_limit_s = update.spec.time_limit_s if update.whole_job else job.spec.time_limit_s
+    return tuple((*id_, limit_s) for id_, limit_s in limits.items() if limit_s != job_limit_s)[-TASKS_MAX:]
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:
@@ -258,7 +262,7 @@ def _layout(spec: JobSpec) -> tuple[object, ...]:
     return spec.gang, spec.script and spec.script.tasks, spec.queueing.corresponding
 
 
-def _is_of_queue(former: JobSpec, spec: JobSpec) -> bool:
+def _is_queue_only_change(former: JobSpec, spec: JobSpec) -> bool:
     """Whether only fields differ that concern the queue and not the nodes."""
-    own = {name: getattr(former, name) for name in ("priority", "array", "queueing", "constraints", "script")}
-    return msgspec.structs.replace(spec, **own) == former
+    queue_fields = {name: getattr(former, name) for name in ("priority", "array", "queueing", "constraints", "script")}
+    return msgspec.structs.replace(spec, **queue_fields) == former

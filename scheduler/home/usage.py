@@ -23,7 +23,7 @@ from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.task import AllocationId, Result
 
 DAY_S = 86_400
-DAYS_KEPT = 400
+RETENTION_DAYS = 400
 MEMORY_PER_CORE_BYTES = 4 << 30
 _JOB = "job"
 
@@ -86,7 +86,7 @@ class UsageCounters:
                 account, _, user = rest.partition("/")
                 self._days[int(first), account, user] = used
 
-    def began(self, id_: AllocationId, now: float) -> None:
+    def on_started(self, id_: AllocationId, now: float) -> None:
         """An attempt runs, as far as its home knows since now."""
         self._since.setdefault(id_, now)
 
@@ -96,7 +96,7 @@ class UsageCounters:
         run_s = result.run_s if result is not None else 0.0
         if not run_s and since_s is not None:
             run_s = fx.now - since_s
-        self._count(fx, job, _used(job.spec, run_s, result))
+        self._count(fx, job, _attempt_usage(job.spec, run_s, result))
 
     def ended_late(self, fx: Effects, job: Job, result: Result) -> None:
         """What an attempt that was counted already had used of processors."""
@@ -141,22 +141,22 @@ class UsageCounters:
         account, owner = job.spec.queueing.account, job.record.owner
         key = day, account, owner
         if key not in self._days:
-            self._forget(fx, day - DAYS_KEPT)
+            self._drop_days_before(fx, day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used
         self._jobs[job.id] = self._jobs.get(job.id, UsageTotals()) + used
         fx.put(USAGE, f"{day}/{account}/{owner}", _encode(self._days[key]))
         fx.put(USAGE, f"{_JOB}/{job.id}", _encode(self._jobs[job.id]))
         self.changes += 1
 
-    def _forget(self, fx: Effects, before: int) -> None:
+    def _drop_days_before(self, fx: Effects, before: int) -> None:
         for day, account, user in [key for key in self._days if key[0] < before]:
             del self._days[day, account, user]
             fx.delete(USAGE, f"{day}/{account}/{user}")
 
 
-def _used(spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
+def _attempt_usage(spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
     run_ms = round(run_s * 1000)
-    cpu_milli, memory_bytes = _held(spec, result)
+    cpu_milli, memory_bytes = _occupied_resources(spec, result)
     cores_milli = max(cpu_milli, memory_bytes * 1000 // MEMORY_PER_CORE_BYTES)
     return UsageTotals(
         attempts=1,
@@ -169,7 +169,7 @@ def _used(spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
     )
 
 
-def _held(spec: JobSpec, result: Result | None) -> tuple[int, int]:
+def _occupied_resources(spec: JobSpec, result: Result | None) -> tuple[int, int]:
     """Return the cores and the memory that a task kept from others: all of a node that it had to itself."""
     if result is None or result.whole_node is None:
         return spec.request.cpu_milli, spec.request.memory_bytes

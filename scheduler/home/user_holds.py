@@ -7,38 +7,41 @@ from __future__ import annotations
 
 from typing import Any
 
-from scheduler.home.jobs import Job, check_parts
-from scheduler.model.errors import NotPossible
-from scheduler.model.ranges import Ranges, common, joined, without
+from scheduler.home.jobs import Job, check_range_count
+from scheduler.model.errors import OperationNotAllowed
+from scheduler.model.ranges import Ranges, intersect_ranges, subtract_ranges, union_ranges
 
 OWNER, OPERATOR = "owner", "operator"
 RESTORED = "restored"
 """A single job whose home's ledger came from another machine, which may still run it: nobody here can know."""
 
 
-def held(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
+def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
     """Return the fields after a hold of these places (() for the whole job); NotPossible."""
     record = job.record
     if job.finished:
-        raise NotPossible(f"Cannot hold job {job.id}: it has finished.")
+        raise OperationNotAllowed(f"Cannot hold job {job.id}: it has finished.")
     if not chosen:
         return {"held": OPERATOR if operator or record.held == OPERATOR else OWNER}
     name = "operator_holds" if operator else "owner_holds"
-    return {name: check_parts(joined(getattr(record, name), chosen))}
+    return {name: check_range_count(union_ranges(getattr(record, name), chosen))}
 
 
-def released(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
+def fields_after_release(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
     """Return the fields after a release; of a job that is held as a whole the others stay held. NotPossible."""
     record = job.record
     everything: Ranges = ((0, len(job.indices) - 1),)
     part = chosen or everything
-    by_operator = record.held == OPERATOR or common(record.operator_holds, part)
+    by_operator = record.held == OPERATOR or intersect_ranges(record.operator_holds, part)
     if by_operator and not operator:
-        raise NotPossible(f"Job {job.id} is held by an operator, so only an operator can release it.")
-    rest = without(everything, part) if record.held else ()
-    owner, others = without(record.owner_holds, part), without(record.operator_holds, part)
+        raise OperationNotAllowed(f"Job {job.id} is held by an operator, so only an operator can release it.")
+    rest = subtract_ranges(everything, part) if record.held else ()
+    owner_holds, operator_holds = (
+        subtract_ranges(record.owner_holds, part),
+        subtract_ranges(record.operator_holds, part),
+    )
     return {
         "held": "",
-        "owner_holds": check_parts(joined(owner, rest if record.held != OPERATOR else ())),
-        "operator_holds": check_parts(joined(others, rest if record.held == OPERATOR else ())),
+        "owner_holds": check_range_count(union_ranges(owner_holds, rest if record.held != OPERATOR else ())),
+        "operator_holds": check_range_count(union_ranges(operator_holds, rest if record.held == OPERATOR else ())),
     }

@@ -78,7 +78,7 @@ class FreezeContainer(Action, frozen=True, gc=False):
 
     id: AllocationId
     job: int
-    again: bool = False
+    recovering: bool = False
 
 
 class ThawContainer(Action, frozen=True, gc=False):
@@ -95,7 +95,7 @@ class CapMemory(Action, frozen=True, gc=False):
 
     id: AllocationId
     size_bytes: int
-    firm: bool
+    hard: bool
 
 
 class SwapOut(Action, frozen=True, gc=False):
@@ -104,7 +104,7 @@ class SwapOut(Action, frozen=True, gc=False):
     ids: tuple[AllocationId, ...]
 
 
-class WeighContainer(Action, frozen=True, gc=False):
+class SetCpuWeight(Action, frozen=True, gc=False):
     """Reduce a container's CPU weight to so many thousandths of its usual one."""
 
     id: AllocationId
@@ -116,7 +116,7 @@ class StopContainer(Action, frozen=True, gc=False):
 
     id: AllocationId
     grace_s: float
-    why: str
+    reason: str
 
 
 class RemoveContainer(Action, frozen=True, gc=False):
@@ -217,7 +217,7 @@ class MoveSite(Action, frozen=True, gc=False):
     """A sleeping site should be kept by another node: tell it (EnsureSite without `wake`), then RemoveSite here."""
 
     site: Site
-    keeper: str
+    controller: str
 
 
 class ServiceChanged(Action, frozen=True, gc=False):

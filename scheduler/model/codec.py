@@ -17,16 +17,16 @@ MESSAGE_BYTES_MAX = 1_048_576
 ITEMS_MAX = 4096
 
 _encoder = msgspec.msgpack.Encoder()
-_any = reduce(or_, Item.__subclasses__())
-_decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any, ...], msgspec.Meta(max_length=ITEMS_MAX)])  # type: ignore[valid-type]
+_any_item = reduce(or_, Item.__subclasses__())
+_decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any_item, ...], msgspec.Meta(max_length=ITEMS_MAX)])  # type: ignore[valid-type]
 
 
 def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator[bytes]:
     """Yield messages that hold all items in order, none above `size_max` bytes unless a single item is."""
     if isinstance(items, list) and 0 < len(items) <= ITEMS_MAX:
-        whole = _encoder.encode(items)
-        if len(whole) <= size_max or len(items) == 1:
-            yield whole
+        message = _encoder.encode(items)
+        if len(message) <= size_max or len(items) == 1:
+            yield message
             return
     batch: list[msgspec.Raw] = []
     size = 8
@@ -52,8 +52,8 @@ def decode(message: bytes, size_max: int = MESSAGE_BYTES_MAX) -> tuple[Item, ...
     return items
 
 
-def without_orders(message: bytes, jobs: Set[int]) -> bytes | None:
+def drop_admit_requests(message: bytes, jobs: Set[int]) -> bytes | None:
     """Return a message without its orders to start tasks of these jobs; None where nothing else is in it."""
-    orders = ((item, item.order if isinstance(item, BindRange) else item) for item in decode(message, len(message)))
-    items = [item for item, order in orders if not (isinstance(order, Admit) and order.job in jobs)]
+    requests = ((item, item.request if isinstance(item, BindRange) else item) for item in decode(message, len(message)))
+    items = [item for item, request in requests if not (isinstance(request, Admit) and request.job in jobs)]
     return next(encode(items, 2 * len(message)), None)

@@ -24,7 +24,7 @@ class HealthState(enum.StrEnum):
     UNHEALTHY = "unhealthy"
 
 
-OWN_NEED = 0
+NODE_PRESSURE = 0
 """No job: a node froze it for itself, being short of what it had promised."""
 
 
@@ -49,13 +49,13 @@ class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
     `of_image`: its health is that by its image's own check.
     """
 
-    doing: Text = ""
+    activity: Text = ""
     health: HealthState = HealthState.NONE
     why: Text = ""
     frozen: bool = False
     frozen_for: FrozenFor | None = None
-    stood: FreezeTotals | None = None
-    of_image: bool = False
+    freeze_totals: FreezeTotals | None = None
+    uses_image_check: bool = False
 
 
 NO_CONDITION = Condition()

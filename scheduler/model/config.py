@@ -24,7 +24,7 @@ SITE_LINGER_S = 5.0
 """A container runs on this long after another took its place, at least: requests under way may end."""
 SITE_USE_REPEAT_S = 30.0
 """Doors tell of their open connections again after this long, or twice that at most."""
-ENDED_KEEP_S = 7 * 86_400.0
+RESULT_RETENTION_S = 7 * 86_400.0
 """A result its home does not take is forgotten after this; a restart counts anew."""
 
 
@@ -134,17 +134,17 @@ class SchedulerConfig:
     def __post_init__(self) -> None:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):
             raise InvalidSpec("queue_policy", self.queue_policy, "Use fcfs, easy or conservative.")
-        _at_least("go_timeout_s", self.go_timeout_s, "reserve_s", self.reserve_s)
+        _require_at_least("go_timeout_s", self.go_timeout_s, "reserve_s", self.reserve_s)
         if self.policy not in PLACEMENT_POLICIES:
             raise InvalidSpec("policy", self.policy, f"Use one of: {', '.join(PLACEMENT_POLICIES)}.")
-        _at_least("retry_max_s", self.retry_max_s, "retry_s", self.retry_s)
-        _at_least("left_grace_s", self.left_grace_s, "lost_grace_s", self.lost_grace_s)
-        _at_least("restart_max_s", self.restart_max_s, "restart_s", self.restart_s)
+        _require_at_least("retry_max_s", self.retry_max_s, "retry_s", self.retry_s)
+        _require_at_least("left_grace_s", self.left_grace_s, "lost_grace_s", self.lost_grace_s)
+        _require_at_least("restart_max_s", self.restart_max_s, "restart_s", self.restart_s)
 
 
-def _at_least(name: str, value: float, other: str, bound: float) -> None:
+def _require_at_least(name: str, value: float, bound_name: str, bound: float) -> None:
     if value < bound:
-        raise InvalidSpec(name, value, f"The value must be at least {other}, which is {bound}.")
+        raise InvalidSpec(name, value, f"The value must be at least {bound_name}, which is {bound}.")
 
 
 GANG_RESERVE_FACTOR_MAX = 8

@@ -44,11 +44,11 @@ class UnknownSchedule(SchedulerError):
     """The caller's fault: the user has no such schedule."""
 
 
-class NotPossible(SchedulerError):
+class OperationNotAllowed(SchedulerError):
     """The caller's fault: what is asked for can't be done to this thing in its state, or not by this caller."""
 
 
-class ForOperators(SchedulerError):
+class OperatorRequired(SchedulerError):
     """The caller's fault: only operators may do that."""
 
 

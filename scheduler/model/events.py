@@ -18,7 +18,7 @@ from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import Schedule
 from scheduler.model.settings import AnySetting
-from scheduler.model.site import KeptSite, Site, SiteUse
+from scheduler.model.site import ControlledSite, Site, SiteUse
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import RangeProgress
 from scheduler.model.timeline import Timeline
@@ -111,7 +111,7 @@ class Drain(Event, frozen=True, gc=False):
     reason: str = ""
 
 
-class EndOrphans(Event, frozen=True, gc=False):
+class StopOrphans(Event, frozen=True, gc=False):
     """A user: end what runs here of a job that its home no longer knows; answers how many tasks that are."""
 
     job: int
@@ -147,7 +147,7 @@ class BeginTimeline(Event, frozen=True, gc=False):
 
     id: str
     first: int = 1
-    elsewhere: bool = False
+    from_other_host: bool = False
 
 
 class MemberUp(Event, frozen=True, gc=False):
@@ -202,7 +202,7 @@ class MessagesReceived(Event, frozen=True, gc=False):
     more: tuple[bytes, ...] = ()
 
 
-ALWAYS_MILLI = 900
+CPU_BOUND_MILLI = 900
 """A task that runs or waits for a core for this share of the time (in thousandths) always has more work to do."""
 
 
@@ -219,8 +219,8 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
         """What the task would have used without waiting. A task that is idle now and then got all it wanted, only
         later.
         """
-        whole = self.cpu_milli + self.waited_milli
-        return whole if whole >= ALWAYS_MILLI else self.cpu_milli
+        total = self.cpu_milli + self.waited_milli
+        return total if total >= CPU_BOUND_MILLI else self.cpu_milli
 
 
 class ResourcesMeasured(Event, frozen=True, gc=False):
@@ -235,7 +235,7 @@ class ResourcesMeasured(Event, frozen=True, gc=False):
     allocatable: Resources
     used: Resources
     labels: tuple[tuple[str, str], ...] = ()
-    trouble: str = ""
+    fault: str = ""
     unix_s: float = 0.0
     swap_bytes: int = 0
     pressure: tuple[int, ...] = ()
@@ -260,9 +260,9 @@ class DiskMeasured(Event, frozen=True, gc=False):
     there, those that are being removed too. In bytes, or `of_files` in files."""
 
     free: int
-    least: int
+    minimum: int
     tasks: tuple[tuple[AllocationId, int], ...]
-    of_files: bool = False
+    counts_files: bool = False
 
 
 class ContainerStarted(ContainerEvent, frozen=True, gc=False):
@@ -270,7 +270,7 @@ class ContainerStarted(ContainerEvent, frozen=True, gc=False):
 
     id: AllocationId
     started_unix_s: float
-    reach: Endpoint = NO_ENDPOINT
+    endpoint: Endpoint = NO_ENDPOINT
 
 
 class ContainerCondition(ContainerEvent, frozen=True, gc=False):
@@ -308,7 +308,7 @@ class UpdateJob(Event, frozen=True, gc=False):
     spec: JobSpec
     tasks: Ranges = ()
     by: str = ""
-    timed: bool = False
+    sets_time_limit: bool = False
     operator: bool = False
 
 
@@ -317,14 +317,14 @@ class ContainerUpdated(ContainerEvent, frozen=True, gc=False):
 
     id: AllocationId
     revision: int
-    why: str = ""
+    reason: str = ""
 
 
 class ContainerFrozen(ContainerEvent, frozen=True, gc=False):
     """The runtime: nothing of what FreezeContainer named runs any more; or, with `why`, it goes on as before."""
 
     id: AllocationId
-    why: str = ""
+    reason: str = ""
 
 
 class ContainerThawed(ContainerEvent, frozen=True, gc=False):
@@ -364,7 +364,7 @@ class EnsureSite(Event, frozen=True, gc=False):
 
     site: Site
     wake: bool = True
-    lacking: str = ""
+    stale_reason: str = ""
 
 
 class SiteUsed(Event, frozen=True, gc=False):
@@ -373,7 +373,7 @@ class SiteUsed(Event, frozen=True, gc=False):
     """
 
     key: str
-    door: str
+    gateway: str
     open: int
     age_s: float = 0.0
     busy_s: float = 0.0
@@ -392,7 +392,7 @@ class SiteUnready(Event, frozen=True, gc=False):
     """The shell: the container that ProbeSite named did not answer in time; or a door (no `id`): it does no more."""
 
     key: str
-    why: str
+    reason: str
     id: AllocationId | None = None
 
 
@@ -409,11 +409,11 @@ class RestartSite(Event, frozen=True, gc=False):
     spec: JobSpec
 
 
-class SitesKeptElsewhere(Event, frozen=True, gc=False):
+class RemoteSitesReported(Event, frozen=True, gc=False):
     """Another node tells what it keeps; of two keepers of a site one gives up. `Outcome.answer`: what both keep."""
 
     node: str
-    kept: tuple[KeptSite, ...]
+    sites: tuple[ControlledSite, ...]
 
 
 class RemoveSite(Event, frozen=True, gc=False):
@@ -460,7 +460,7 @@ class DeployService(ServiceEvent, frozen=True, gc=False):
     unix_s: float
     plan: bool = False
     by: str = ""
-    again: bool = False
+    force_restart: bool = False
     operator: bool = False
     """Whether the request comes from an operator, who may see other users' services."""
 
@@ -517,7 +517,7 @@ class ScheduleStep(enum.StrEnum):
     REMOVE = "remove"
 
 
-class SteerSchedule(Event, frozen=True, gc=False):
+class ControlSchedule(Event, frozen=True, gc=False):
     """Its owner wants this of a schedule. Answered like SetSchedule; UnknownSchedule, NotPossible."""
 
     key: str

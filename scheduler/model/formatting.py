@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-KNOWN_MAX = 1_000
+CANDIDATES_MAX = 1_000
 """Comparing with more would keep a node busy for a typing error."""
 
 PREEMPTED_ON = "preempted on"
@@ -16,11 +16,11 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return `; did you mean NAME?` for the known word that is most like this one, "" if none is like it."""
     import difflib  # only needed after a typing mistake
 
-    close = difflib.get_close_matches(word, list(islice(known, KNOWN_MAX)), n=1)
+    close = difflib.get_close_matches(word, list(islice(known, CANDIDATES_MAX)), n=1)
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def first_of(names: Sequence[str], count: int) -> str:
+def abbreviate_list(names: Sequence[str], count: int) -> str:
     """Return the first `count` names, and say how many are left out: `n1, n2 and 7 more`."""
     more = f" and {len(names) - count} more" if len(names) > count else ""
     return ", ".join(names[:count]) + more

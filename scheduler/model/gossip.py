@@ -20,7 +20,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 
 
-class Leads(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class LeaderStatus(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What the queue leader gossips of itself (key "leader")."""
 
     epoch: int
@@ -46,16 +46,16 @@ LOAD_FIELDS = Load.__struct_fields__[2:]
 Labels = tuple[tuple[str, str], ...]
 
 
-class FurtherLabels(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class OverflowLabels(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Labels that a node's reports of this boot have no room for (key "labels")."""
 
     boot_epoch: int
     labels: Labels
 
 
-_decoders = {kind: msgspec.msgpack.Decoder(kind) for kind in (Leads, Load, FurtherLabels, Report)}
-G = TypeVar("G", Leads, Load, FurtherLabels, Report)
-HEARD_KEYS = frozenset({"report", "labels", "load", "leader", "images", "schedules", "services", "settings", "use"})
+_decoders = {kind: msgspec.msgpack.Decoder(kind) for kind in (LeaderStatus, Load, OverflowLabels, Report)}
+G = TypeVar("G", LeaderStatus, Load, OverflowLabels, Report)
+SCHEDULER_KEYS = frozenset({"report", "labels", "load", "leader", "images", "schedules", "services", "settings", "use"})
 """The keys whose values are passed to the scheduler of every other node, in simulations too."""
 LOAD_KEY = "load"
 REPORT_KEY = "report"
@@ -63,7 +63,7 @@ LABELS_KEY = "labels"
 REPORT_BYTES_MAX = 1_000  # with its name it has to fit into what gossip takes as one entry
 
 
-_AWAY: dict[str, type[MemberDown | MemberFailed | MemberLeft | MemberForgotten]] = {
+_EVENTS_BY_STATE: dict[str, type[MemberDown | MemberFailed | MemberLeft | MemberForgotten]] = {
     "DOWN": MemberDown,
     "FAILED": MemberFailed,
     "LEFT": MemberLeft,
@@ -71,17 +71,17 @@ _AWAY: dict[str, type[MemberDown | MemberFailed | MemberLeft | MemberForgotten]]
 }
 
 
-def became(name: str, state: str, life: MemberUp | None) -> Event | None:
+def to_member_event(name: str, state: str, up_event: MemberUp | None) -> Event | None:
     """Return what a member's new state means, by gossip's own name for it; `life`: what is known of one that is up."""
-    return _AWAY[state](name) if state in _AWAY else life
+    return _EVENTS_BY_STATE[state](name) if state in _EVENTS_BY_STATE else up_event
 
 
-def heard(name: str, key: str, value: bytes | None) -> GossipReceived | None:
+def to_gossip_event(name: str, key: str, value: bytes | None) -> GossipReceived | None:
     """Return what a member has published, if the machine is to know it."""
-    return GossipReceived(name, key, value) if key in HEARD_KEYS and value is not None else None
+    return GossipReceived(name, key, value) if key in SCHEDULER_KEYS and value is not None else None
 
 
-def encode_gossip(value: Leads | Load | Report | FurtherLabels) -> bytes:
+def encode_gossip(value: LeaderStatus | Load | Report | OverflowLabels) -> bytes:
     return msgspec.msgpack.encode(value)
 
 
@@ -95,11 +95,11 @@ def decode_gossip(value: bytes, kind: type[G]) -> G:
         raise BadMessage(f"Cannot decode the gossiped {kind.__name__}: {error}.") from error
 
 
-def with_labels(report: Report, further: FurtherLabels | None) -> Report:
+def with_labels(report: Report, overflow: OverflowLabels | None) -> Report:
     """Return a report with the labels that were told beside it."""
-    if further is None or further.boot_epoch != report.boot_epoch or not further.labels:
+    if overflow is None or overflow.boot_epoch != report.boot_epoch or not overflow.labels:
         return report
-    return msgspec.structs.replace(report, labels=tuple(sorted({*report.labels, *further.labels})))
+    return msgspec.structs.replace(report, labels=tuple(sorted({*report.labels, *overflow.labels})))
 
 
 def load_of(report: Report, since: int) -> Load:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model.ranges import NumbersIn, Ranges, joined, size
+from scheduler.model.ranges import Ranges, RangeSequence, size, union_ranges
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.gang import Gang
@@ -123,7 +123,7 @@ class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return isinstance(index, int) and index in self.indices()
 
     def indices(self) -> Sequence[int]:
-        return NumbersIn(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
+        return RangeSequence(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
 
 
 class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
@@ -184,7 +184,7 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     @property
     def is_batch_script(self) -> bool:
         """Whether it runs a script that came with it, as those of `sbatch` do."""
-        return self.script is not None and self.script.is_written
+        return self.script is not None and self.script.has_text
 
     @property
     def has_leader(self) -> bool:
@@ -242,13 +242,13 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     own_time_limits: tuple[tuple[int, int, float | None], ...] = ()
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
-        own = (limit_s for *id_, limit_s in self.own_time_limits if id_ == [index, attempt])
-        return next(own, self.spec.time_limit_s)
+        overrides = (limit_s for *id_, limit_s in self.own_time_limits if id_ == [index, attempt])
+        return next(overrides, self.spec.time_limit_s)
 
     @property
     def holds(self) -> Ranges:
         """The places of all tasks that are held one by one."""
-        return joined(self.owner_holds, self.operator_holds)
+        return union_ranges(self.owner_holds, self.operator_holds)
 
 
 class PendingReason(NamedTuple):

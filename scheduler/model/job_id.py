@@ -37,14 +37,14 @@ def home_number(job_id: int) -> int:
     return split_job_id(job_id)[1]
 
 
-def element_id(array_id: int, place: int, count: int) -> int:
+def element_id(array_id: int, position: int, count: int) -> int:
     """Return the id of an array's element, the one at this place among `count`."""
-    if place == count - 1:
+    if position == count - 1:
         return array_id
     sequence, number = split_job_id(array_id)
-    return make_job_id(sequence + 1 + place, number)
+    return make_job_id(sequence + 1 + position, number)
 
 
-def ids_after(first: int, later: int) -> int:
+def sequence_distance(first: int, later: int) -> int:
     """Return how many ids of a home a later one comes after the first."""
     return split_job_id(later)[0] - split_job_id(first)[0]

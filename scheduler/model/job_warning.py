@@ -36,10 +36,10 @@ class JobWarning(str):
 
     def __new__(cls, text: str, code: str) -> JobWarning:
         """Return a text like any other, which knows its code."""
-        made = super().__new__(cls, text)
-        made.code = code
-        return made
+        warning = super().__new__(cls, text)
+        warning.code = code
+        return warning
 
 
-def code_of(warning: str) -> str:
+def warning_code(warning: str) -> str:
     return warning.code if isinstance(warning, JobWarning) else ""

@@ -52,7 +52,7 @@ class Admit(Item, frozen=True, tag="admit"):
     tasks: Tasks
     boot_epoch: int
     epoch: int = 0
-    go: int = 0
+    directive_id: int = 0
     rank: RankKey = ()
     reserve_s: float = 0.0
     gang_nodes: Nodes = ()
@@ -92,7 +92,7 @@ class Started(Item, frozen=True, tag="started"):
     """Node to home: the container runs, since when, and where it is reached."""
 
     id: AllocationId
-    reach: Endpoint = NO_ENDPOINT
+    endpoint: Endpoint = NO_ENDPOINT
     started_unix_s: float = 0.0
 
 
@@ -120,7 +120,7 @@ class Stop(Item, frozen=True, tag="stop"):
     """Home to node: end this attempt; answered by Ended, or by Gone."""
 
     id: AllocationId
-    why: Text
+    reason: Text
 
 
 class Reconcile(Item, frozen=True, tag="census"):
@@ -143,7 +143,7 @@ class AllocationStatus(Item, frozen=True, tag="holding"):
 
     ids: Ids
     running: Annotated[tuple[bool, ...], msgspec.Meta(max_length=BATCH_MAX)]
-    reach: Annotated[tuple[Endpoint, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
+    endpoints: Annotated[tuple[Endpoint, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
     conditions: Annotated[tuple[Condition, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
     started_unix_s: Annotated[tuple[float, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
 
@@ -166,11 +166,11 @@ class ReportAck(Item, frozen=True, tag="noted"):
     sequence: int
 
 
-class OrderAnswered(Item, frozen=True, tag="settled"):
+class DirectiveProcessed(Item, frozen=True, tag="settled"):
     """Node to leader: I answered for this many tasks of this order; my report covers what I took."""
 
     epoch: int
-    go: int
+    directive_id: int
     count: int
 
 
@@ -202,7 +202,7 @@ class PendingJob(Item, frozen=True, tag="wait"):
     version: int
     wanted: int
     epoch: int
-    go_seen: int
+    last_directive_id: int
     priority: int
     since_s: float
     clock_s: float
@@ -232,7 +232,7 @@ class PendingJobStatus(Item, frozen=True, tag="heard"):
     position: int
     waiting: int
     quota: Text = ""
-    making_room: int = 0
+    preempting_nodes: int = 0
     start_in_s: float = -1.0
 
 
@@ -255,12 +255,12 @@ class PlaceTasks(Item, frozen=True, tag="go"):
     """
 
     epoch: int
-    go: int
+    directive_id: int
     job: int
     node: str
     count: int
     rank: RankKey = ()
-    why: Text = ""
+    reason: Text = ""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -271,11 +271,11 @@ class PlaceGang(Item, frozen=True, tag="muster"):
     """Leader to home: place this gang on these nodes, all of it or nothing. Numbered like `Go`."""
 
     epoch: int
-    go: int
+    directive_id: int
     job: int
     nodes: Nodes
     rank: RankKey = ()
-    why: Text = ""
+    reason: Text = ""
 
     @property
     def count(self) -> int:
@@ -309,11 +309,11 @@ class HoldAck(Item, frozen=True, tag="hold noted"):
     job: int
 
 
-class OrderDeclined(Item, frozen=True, tag="declined"):
+class DirectiveDeclined(Item, frozen=True, tag="declined"):
     """Home to leader: how many tasks of an order were not needed."""
 
     epoch: int
-    go: int
+    directive_id: int
     count: int
 
 
@@ -357,7 +357,7 @@ class SingletonQuery(Item, frozen=True, tag="rival?"):
     submitted_unix_s: float
 
 
-class SingletonAnswer(Item, frozen=True, tag="rival"):
+class SingletonResponse(Item, frozen=True, tag="rival"):
     """Home to home: this one; 0 for none."""
 
     job: int
@@ -395,19 +395,19 @@ class Preempt(Item, frozen=True, tag="preempt"):
     """
 
     epoch: int
-    go: int
+    directive_id: int
     job: int
     tier: int
     amount: Resources
 
 
-class PreemptAnswer(Item, frozen=True, tag="preempting"):
+class PreemptResponse(Item, frozen=True, tag="preempting"):
     """Node to leader: tasks were asked to leave, with this grace; or there is not `enough`, so ask again after
     `within_s`.
     """
 
     epoch: int
-    go: int
+    directive_id: int
     job: int
     enough: bool
     within_s: float
@@ -425,7 +425,7 @@ class PreemptDeclined(Item, frozen=True, tag="keeps"):
     """Home to node: these don't give way now, or (`ever`) never again."""
 
     ids: Ids
-    ever: bool = False
+    permanently: bool = False
 
 
 class UpdateTasks(Item, frozen=True, tag="amend"):
@@ -453,7 +453,7 @@ class SettingsSync(Item, frozen=True, tag="settings"):
 
     entries: Annotated[tuple[SettingEntry, ...], msgspec.Meta(max_length=BATCH_MAX)]
     digest: bytes
-    answer: bool
+    wants_reply: bool
 
 
 class QuotaUsage(Item, frozen=True, tag="tally"):
@@ -485,8 +485,8 @@ class BindRange(Item, frozen=True, tag="range"):
     """Home to node: work off the tasks at these places of a job, so many at once. `order` names no tasks."""
 
     id: RangeId
-    order: Admit
-    places: Tasks
+    request: Admit
+    positions: Tasks
     slots: int
 
 
@@ -527,20 +527,20 @@ SERVICES_MAX = 5_000
 Versions = Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SERVICES_MAX)]
 
 
-class ServicesKnown(Item, frozen=True, tag="services?"):
+class ServiceVersions(Item, frozen=True, tag="services?"):
     """Node to node: (key, version, author) of each service that I know; tell me newer ones, and `answer` with yours."""
 
     known: Versions
-    answer: bool
+    wants_reply: bool
 
 
-class ServiceTold(Item, frozen=True, tag="service"):
+class ServiceUpdate(Item, frozen=True, tag="service"):
     """Node to node: this is a service by now, or was one."""
 
     entry: ServiceEntry
 
 
-class InstancesHere(Item, frozen=True, tag="instances"):
+class NodeInstances(Item, frozen=True, tag="instances"):
     """Node to all: the containers of a service that I have, all of them. Newer means a higher (boot_epoch, sequence).
 
     Without a `service`: what I told before this life of mine, and not since, is no more.
@@ -552,7 +552,7 @@ class InstancesHere(Item, frozen=True, tag="instances"):
     instances: Instances = ()
 
 
-class InstancesHereAck(Item, frozen=True, tag="instances!"):
+class NodeInstancesAck(Item, frozen=True, tag="instances!"):
     """I know."""
 
     service: Text
@@ -565,34 +565,34 @@ class StopInstance(Item, frozen=True, tag="stop instance"):
 
     service: Text
     id: AllocationId
-    why: Text
+    reason: Text
 
 
 SCHEDULES_MAX = 1_000
 """The most schedules in a cluster."""
 
 
-class SchedulesKnown(Item, frozen=True, tag="schedules?"):
+class ScheduleVersions(Item, frozen=True, tag="schedules?"):
     """As ServicesKnown; these messages, too, only go to nodes that gossip about schedules."""
 
     known: Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SCHEDULES_MAX)]
-    answer: bool
+    wants_reply: bool
 
 
-class ScheduleTold(Item, frozen=True, tag="schedule"):
+class ScheduleUpdate(Item, frozen=True, tag="schedule"):
     """As ServiceTold."""
 
     entry: ScheduleEntry
 
 
-class VoteAsked(Item, frozen=True, tag="moment?"):
+class VoteRequest(Item, frozen=True, tag="moment?"):
     """Keeper to all: let me, and nobody else, start the run of a schedule for this moment."""
 
     schedule: Text
     unix_s: int
 
 
-class Voted(Item, frozen=True, tag="moment"):
+class VoteResponse(Item, frozen=True, tag="moment"):
     """The answer, with the unfinished runs of that schedule that this node knows best."""
 
     schedule: Text

@@ -31,17 +31,20 @@ class NumberClaim:
 
 
 def choose_number(
-    mine: NumberClaim, others: Mapping[str, NumberClaim], former: Sequence[int] = (), highest: int = NODE_NUMBER_MAX
+    local_claim: NumberClaim,
+    others: Mapping[str, NumberClaim],
+    former: Sequence[int] = (),
+    highest: int = NODE_NUMBER_MAX,
 ) -> int:
     """Return the number this node may hold, given the claims it has heard: its own if it holds, else the smallest free.
 
     `former`: numbers of nodes that are away, the longest silent one first. They may return, so theirs are taken only
     when no other is left. `highest`: what all nodes know. Raises NumbersExhausted when all up to it are in use.
     """
-    rivals = [claim for name, claim in others.items() if name != mine.node]
-    if mine.number and all(mine < claim for claim in rivals if claim.number == mine.number):
-        return mine.number
-    taken = {claim.number for claim in rivals}
+    other_claims = [claim for name, claim in others.items() if name != local_claim.node]
+    if local_claim.number and all(local_claim < claim for claim in other_claims if claim.number == local_claim.number):
+        return local_claim.number
+    taken = {claim.number for claim in other_claims}
     for number in (*sorted(set(range(1, highest + 1)).difference(former)), *former):
         if number not in taken and number <= highest:
             return number

@@ -91,6 +91,6 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     key: str = ""
 
 
-def phrase(event: str, why: str = "") -> str:
+def format_notice_text(event: str, reason: str = "") -> str:
     """Return what happened and why as a notice's text, within its bound."""
-    return shorten_text(f"{event}: {why}" if why else event)
+    return shorten_text(f"{event}: {reason}" if reason else event)

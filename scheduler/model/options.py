@@ -40,13 +40,13 @@ class Option(NamedTuple):
     field: str
     value: Value
     help: str
-    more: str = ""
+    details: str = ""
     default: str = ""
     needs: tuple[str, str] | None = None
-    lack: str = ""
+    missing_reason: str = ""
     live: bool = False
-    later: bool = False
-    newest: bool = False
+    after_first_release: bool = False
+    unreleased: bool = False
     common: bool = False
     short: str = ""
     compose: str = ""
@@ -54,29 +54,29 @@ class Option(NamedTuple):
     slurm: str = ""
 
 
-def number(low: int | None = None, high: int | None = None, shown: str = "") -> Value:
+def number(low: int | None = None, high: int | None = None, metavar: str = "") -> Value:
     """Return a whole number within bounds."""
-    return Value("number", shown, low, high)
+    return Value("number", metavar, low, high)
 
 
 def choice(*choices: str) -> Value:
     return Value("choice", choices=choices)
 
 
-def text(shown: str) -> Value:
-    return Value("text", shown)
+def text(metavar: str) -> Value:
+    return Value("text", metavar)
 
 
-def many(shown: str, form: str = "text") -> Value:
+def many(metavar: str, form: str = "text") -> Value:
     """Return a list of values, one each time that the option is given."""
-    return Value(form, shown, many=True)
+    return Value(form, metavar, many=True)
 
 
 FLAG = Value("flag")
 CORES = Value("cores", "CORES")
 SIZE = Value("size", "SIZE")
 TIME = Value("time", "TIME")
-TOGETHER = Value("together")
+SAME_OPTION = Value("together")
 """Said by the row of the same name above."""
 API_ONLY = Value("none")
 
@@ -168,39 +168,40 @@ GENERAL = (
 LIMITS = (
     Option("swap", "limits.swap_bytes", SIZE, "Swap space that a task can use in addition to its memory.",
            "A node offers swap only if its `limits.swap_bytes_max` is set.", default="none", needs=("limits", "swap"),
-           lack="no support for swap limits", live=True),
+           missing_reason="no support for swap limits", live=True),
     Option("memory-soft", "limits.memory_soft_bytes", SIZE,
         "Soft memory limit. Under memory pressure, memory above this limit is reclaimed first.",
            "This sets the soft limit in cgroup v1 and `memory.low` in cgroup v2.", needs=("limits", "soft"),
-           lack="no support for soft memory limits",
+           missing_reason="no support for soft memory limits",
            live=True),
     Option("memory-high", "limits.memory_high_bytes", SIZE,
            "Throttle a task and reclaim its memory when it uses more than this (cgroup v2 only).", needs=("limits",
            "high"),
-           lack="no support for memory.high (requires cgroup v2)", live=True),
+           missing_reason="no support for memory.high (requires cgroup v2)", live=True),
     Option("swappiness", "limits.swappiness", number(0, 100),
         "How readily the kernel swaps out the task's memory (cgroup v1 only).",
            default="the host's setting", needs=("limits", "swappiness"),
-               lack="no support for per-container swappiness (requires cgroup v1)",
+               missing_reason="no support for per-container swappiness (requires cgroup v1)",
            live=True, docker="memory-swappiness"),
     Option("oom-group", "limits.oom_group", FLAG,
         "Kill all processes of a task when it runs out of memory (cgroup v2 only).",
            "By default, the kernel kills only one process.", needs=("limits", "oom-group"),
-           lack="no support for memory.oom.group (requires cgroup v2)", live=True),
+           missing_reason="no support for memory.oom.group (requires cgroup v2)", live=True),
     Option("guaranteed", "limits.guaranteed", FLAG, "Exclude this job's resources from overcommit.",
            "The full request stays reserved, however little of it the job uses. Nodes with a fixed overcommit ratio "
            "above 1 do not accept such tasks. See [overcommit.md](overcommit.md).", needs=("limits", "guaranteed"),
-           lack="no support for guaranteed resources (it always overcommits)", live=True, later=True),
+           missing_reason="no support for guaranteed resources (it always overcommits)", live=True,
+               after_first_release=True),
     Option("cpu-weight", "limits.cpu_weight", number(1, 10_000),
         "Relative CPU share when cores are contended. A request of one core corresponds to 100.",
            default="proportional to --cpu", live=True),
     Option("cpu-period", "limits.cpu_period_us", number(1_000, 1_000_000, "US"),
         "Period over which the CPU limit is enforced, in microseconds.",
            "A shorter period throttles more smoothly but has more overhead.", needs=("limits", "cpu-period"),
-           lack="no support for CPU quotas", live=True),
+           missing_reason="no support for CPU quotas", live=True),
     Option("cores", "limits.cores", text("LIST"), "Pin the task to these CPU cores, such as 0-3,8.",
         "Nodes that lack these cores are excluded.",
-           default="all shared cores", needs=("limits", "cpuset"), lack="no cpuset controller", live=True,
+           default="all shared cores", needs=("limits", "cpuset"), missing_reason="no cpuset controller", live=True,
            compose="cpuset", docker="cpuset-cpus"),
     Option("exclusive-cores", "limits.exclusive_cores", number(0),
         "Number of CPU cores to dedicate to each task. No other task runs on them.",
@@ -212,7 +213,8 @@ LIMITS = (
            docker="cpuset-mems"),
     Option("disk-weight", "limits.disk_weight", number(1, 1_000),
         "Relative share of disk I/O when a disk is contended. The normal weight is 100.",
-           needs=("limits", "disk-weight"), lack="no support for block I/O weights", live=True, docker="blkio-weight"),
+           needs=("limits", "disk-weight"), missing_reason="no support for block I/O weights", live=True,
+               docker="blkio-weight"),
     Option("disk-limit", "limits.disks", many("[DISK:]RATES", "disk"),
            "Limit I/O per second on the node's disk, or on the named DISK. "
            "Example: read=10M,write=5M,read-ops=100,write-ops=100.",
@@ -228,11 +230,12 @@ LIMITS = (
         "Tag outgoing packets with a net_cls class ID, such as 1:10 (cgroup v1 only).",
            "The ID is hexadecimal. It applies to the task's sockets, for filters in the task's network namespace.",
            needs=("limits", "net-class"),
-           lack="no net_cls controller", live=True),
+           missing_reason="no net_cls controller", live=True),
     Option("rlimit", "limits.rlimits", many("NAME=SOFT[:HARD]", "rlimit"),
            "Set a per-process resource limit (ulimit). Examples: nofile=1024:4096, core=0, memlock=64M, "
            "stack=unlimited.", "See [rlimit](#rlimit).",
-           needs=("limits", "rlimits"), lack="no support for rlimits in its runtime", live=True, docker="ulimit"),
+           needs=("limits", "rlimits"), missing_reason="no support for rlimits in its runtime", live=True,
+               docker="ulimit"),
 )  # fmt: skip
 
 NETWORKING = (
@@ -251,7 +254,7 @@ NETWORKING = (
            "The task fails to start if the address is already in use on the node.",
            default="derived from the task's name", needs=("network", "mac"), compose="mac_address",
            docker="mac-address"),
-    Option("mtu", "networking.mtu", number(shown="BYTES"), "MTU (maximum packet size) of eth0.",
+    Option("mtu", "networking.mtu", number(metavar="BYTES"), "MTU (maximum packet size) of eth0.",
            "The minimum is 1280. Nodes whose bridge has a smaller MTU are excluded.", default="the bridge's MTU",
            needs=("network", "mtu")),
     Option("join-network", "networking.networks", many("NAME"),
@@ -269,13 +272,13 @@ NETWORKING = (
     Option("add-host", "networking.hosts", many("NAME:ADDRESS", "host"), "Add an entry to /etc/hosts.",
            "In the API, use `NAME=ADDRESS`. The address `host-gateway` stands for the task's node, where published "
            "ports are reachable. A job can have up to 64 entries.", needs=("network", "hosts"),
-           lack="no support for --add-host in its release", later=True, newest=True,
+           missing_reason="no support for --add-host in its release", after_first_release=True, unreleased=True,
            docker="add-host"),
     Option("sysctl", "networking.sysctls", many("NAME=VALUE"),
            "Set a kernel parameter in the task's network namespace, such as net.core.somaxconn=1024.",
            "A job can set up to 32 parameters, all starting with `net.`. "
            "This is not available in the network modes `host`, `auto` and `shared`.",
-           needs=("processes", "sysctls"), later=True, newest=True),
+           needs=("processes", "sysctls"), after_first_release=True, unreleased=True),
     Option("ipv6", "networking.ipv6", FLAG, "Run only on nodes that give containers IPv6 addresses.",
            needs=("network", "ipv6")),
     Option("open", "networking.open", FLAG, "Allow connections from other users' tasks (TCP and ping).",
@@ -290,8 +293,9 @@ FILES = (
            "[operations.md](operations.md#volumes)). A job can mount up to 16 volumes.", common=True),
     Option("volume-file", "files.volume_files", many("TARGET"),
         "Mount a single file at TARGET. Use it together with --volume NAME/FILE:TARGET.",
-           "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"), later=True,
-           newest=True),
+           "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"),
+           after_first_release=True,
+           unreleased=True),
     Option("tmpfs", "files.tmpfs", many("TARGET:SIZE", "tmpfs"),
         "Mount an in-memory file system, such as /run:16M. Its files count toward the task's memory.",
            "A job can have up to 16 tmpfs mounts. A mount at `/tmp` replaces the one that the node provides.",
@@ -306,7 +310,7 @@ FILES = (
     Option("config", "files.configs", many("TARGET=SOURCE", "config"),
            "Provide a read-only file at TARGET. SOURCE is @FILE, $VARIABLE, text:TEXT or - (stdin). "
            "Example: /etc/app.toml=@app.toml.",
-           "A job can have up to 32 config files.", needs=("files", "configs"), later=True),
+           "A job can have up to 32 config files.", needs=("files", "configs"), after_first_release=True),
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system.",
            "The minimum is 8 MiB. Like scratch space, the writable layer is a separate file system.",
@@ -314,12 +318,12 @@ FILES = (
            needs=("files", "root-size")),
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm. Its files count toward the task's memory.",
            "PyTorch data loaders and PostgreSQL use it for shared memory.", default="half of the task's memory",
-           needs=("files", "shm-size"), later=True, compose="shm_size"),
+           needs=("files", "shm-size"), after_first_release=True, compose="shm_size"),
     Option("free-disk", "files.free_bytes", SIZE,
         "Start a task only on a node with at least this much free disk space.",
            "Nodes with a smaller disk are excluded, and nodes whose disk is too full are retried later. "
            "The space is not reserved. To reserve space, use `scratch`.",
-           needs=("files", "free-space"), later=True, slurm="tmp"),
+           needs=("files", "free-space"), after_first_release=True, slurm="tmp"),
     Option("read-only-root", "files.read_only_root", FLAG, "Make the root file system read-only.",
            "Mounts stay writable, including `/tmp` and `/dev/shm`.", needs=("files", "read-only-root"),
            docker="read-only"),
@@ -329,11 +333,11 @@ SECURITY = (
     Option("user", "security.user", text("USER[:GROUP]"), "Run as this user of the image, given by name or ID.",
            "Without GROUP, the user has all groups that the image's `/etc/group` lists for it.",
            default="the image's user",
-           needs=("security", "user"), later=True, newest=True, compose="user"),
+           needs=("security", "user"), after_first_release=True, unreleased=True, compose="user"),
     Option("group-add", "security.groups", many("GROUP"),
         "Add a supplementary group of the image, given by name or ID.",
            "A job can add up to 32 groups. A command that runs as root needs the `setgid` capability for this.",
-           needs=("processes", "groups"), later=True, newest=True, compose="group_add"),
+           needs=("processes", "groups"), after_first_release=True, unreleased=True, compose="group_add"),
     Option("seccomp", "security.seccomp", text("NAME"),
            "Use a seccomp profile that an operator has installed, instead of the default profile.",
            "The profiles are in `security.seccomp_directory` (see [config.md](config.md)). "
@@ -374,27 +378,28 @@ LIFE = (
     Option("init", "life.init", FLAG,
         "Run an init process as PID 1, which starts the command and reaps orphaned processes.",
            "Scripts, arrays of short tasks and gangs always have an init process.",
-           needs=("images", "init"), later=True, newest=True, compose="init", docker="init"),
+           needs=("images", "init"), after_first_release=True, unreleased=True, compose="init", docker="init"),
     Option("systemd", "life.systemd", FLAG,
         "Prepare the container for systemd. Use this if the command is a script that finally executes systemd.",
            "A command that is systemd itself is detected automatically. See [systemd](images.md#systemd).",
-           needs=("processes", "systemd"), later=True, newest=True),
+           needs=("processes", "systemd"), after_first_release=True, unreleased=True),
     Option("terminal", "life.terminal", FLAG, "Allocate a pseudo-TTY. It receives no input.",
            "Everything written to the terminal is logged as standard output, with `\\r\\n` line endings.",
-           needs=("processes", "terminal"), later=True, newest=True, compose="tty", docker="tty"),
+           needs=("processes", "terminal"), after_first_release=True, unreleased=True, compose="tty", docker="tty"),
     Option("stdin-open", "life.stdin_open", FLAG,
         "Keep standard input open, so that reads block instead of returning end of file.",
-           "Use this for programs that exit at the end of their input.", needs=("processes", "stdin"), later=True,
-           newest=True,
+           "Use this for programs that exit at the end of their input.", needs=("processes", "stdin"),
+           after_first_release=True,
+           unreleased=True,
            compose="stdin_open"),
     Option("signal", "life.warn_signal", Value("warning", "[B:]NAME[@TIME]"),
            "Send signal NAME to a task TIME before its time limit (60s by default). "
            "With B:, signal only the main process.",
            f"Most signals terminate a process that does not handle them. {SIGNALS}"),
-    Option("signal", "life.warn_s", TOGETHER,
+    Option("signal", "life.warn_s", SAME_OPTION,
         "How long before the time limit the signal is sent. All jobs except scripts must set a time limit.",
            "A frozen task receives the signal when it is thawed."),
-    Option("signal", "life.warn_alone", TOGETHER, "Send the signal only to the main process, not to its children.",
+    Option("signal", "life.warn_alone", SAME_OPTION, "Send the signal only to the main process, not to its children.",
            "By default, a script's child processes receive the signal but its shell does not (see `steps` under "
            "[signal](http-api.md#post-v1jobsidsignal)). A shell handles a signal after its foreground command exits, "
            "or immediately during `wait`."),
@@ -402,7 +407,7 @@ LIFE = (
            live=True),
     Option("", "life.image_health", API_ONLY,
         "Overrides for the image's built-in health check, used instead of `health`.",
-           "See [imagehealth](#imagehealth).", needs=("checks", "image"), later=True, newest=True),
+           "See [imagehealth](#imagehealth).", needs=("checks", "image"), after_first_release=True, unreleased=True),
 )  # fmt: skip
 
 HEALTH = (
@@ -423,7 +428,8 @@ HEALTH = (
     Option("health-host", "life.health.http.host", text("NAME"), "Host header for the HTTP health check.", live=True),
     Option("health-status", "life.health.http.status_min", Value("statuses", "MIN-MAX"),
            "HTTP status codes that count as healthy (200-399 by default).", live=True),
-    Option("health-status", "life.health.http.status_max", TOGETHER, "Highest HTTP status code that counts as healthy.",
+    Option("health-status", "life.health.http.status_max", SAME_OPTION,
+        "Highest HTTP status code that counts as healthy.",
         live=True),
     Option("health-interval", "life.health.interval_s", TIME, "Time between health checks (10s by default).",
            "It is measured from the start of one check to the start of the next. The range is 0.1 to 86400 seconds.",
@@ -435,9 +441,9 @@ HEALTH = (
            "During this period, a failed check is retried every second. "
            "The period ends when the task first becomes healthy, and starts again if the node's agent restarts.",
            live=True),
-    Option("health-failures", "life.health.failures_max", number(shown="N"),
+    Option("health-failures", "life.health.failures_max", number(metavar="N"),
            "Consecutive failed checks that make a task unhealthy (3 by default).", live=True),
-    Option("health-successes", "life.health.successes_min", number(shown="N"),
+    Option("health-successes", "life.health.successes_min", number(metavar="N"),
            "Consecutive successful checks that make a task healthy (1 by default).", live=True),
     Option("unhealthy", "life.health.unhealthy", choice("restart", "report"),
            "Action to take when a task becomes unhealthy (restart by default).",
@@ -461,9 +467,9 @@ QUEUEING = (
            "Wait for other jobs. Examples: afterok:1001, afterany:1001:2001, after:1001+5m. "
            "Join conditions with ',' to require all of them, or with '?' to require any.",
            "A job can have up to 100 dependencies, and `0` means none. See [dependency](#dependency).", live=True),
-    Option("dependency", "queueing.after_any", TOGETHER,
+    Option("dependency", "queueing.after_any", SAME_OPTION,
         "Start when any one dependency is satisfied, instead of all of them.", live=True),
-    Option("dependency", "queueing.singleton", TOGETHER, "Run only one job with this name and owner at a time.",
+    Option("dependency", "queueing.singleton", SAME_OPTION, "Run only one job with this name and owner at a time.",
            "The jobs run in submission order, across all reachable home nodes (`--dependency singleton`).", live=True),
     Option("begin", "queueing.begin_unix_s", Value("moment", "WHEN"),
            "Earliest start time, such as now+1h, 16:30 or 2027-01-31T16:30.",
@@ -576,7 +582,7 @@ GROUPS = {
 OPTIONS = tuple(option for group in GROUPS.values() for option in group)
 
 
-def option_of(field: str) -> str:
+def option_for_field(field: str) -> str:
     """Return the option that says a field of the API, or what it lies in; "" where none does."""
     while field:
         for option in OPTIONS:

@@ -12,7 +12,7 @@ Ranges = tuple[tuple[int, int], ...]
 """(first, last) of every run, in order; no two overlap or touch."""
 
 
-def joined(*sets: Iterable[tuple[int, int]]) -> Ranges:
+def union_ranges(*sets: Iterable[tuple[int, int]]) -> Ranges:
     """Return the numbers that are in any of these ranges, whatever their order."""
     merged: list[tuple[int, int]] = []
     for first, last in sorted(chain(*sets)):
@@ -23,36 +23,36 @@ def joined(*sets: Iterable[tuple[int, int]]) -> Ranges:
     return tuple(merged)
 
 
-def without(ranges: Ranges, others: Ranges) -> Ranges:
+def subtract_ranges(ranges: Ranges, others: Ranges) -> Ranges:
     """Return the numbers of `ranges` that are not in `others`."""
-    left: list[tuple[int, int]] = []
-    place = 0
+    remaining: list[tuple[int, int]] = []
+    position = 0
     for start, last in ranges:
         first = start
-        while place < len(others) and others[place][0] <= last:
-            low, high = others[place]
+        while position < len(others) and others[position][0] <= last:
+            low, high = others[position]
             if low > first:
-                left.append((first, low - 1))
+                remaining.append((first, low - 1))
             first = max(first, high + 1)
             if high > last:
                 break  # it may reach into the next
-            place += 1
+            position += 1
         if first <= last:
-            left.append((first, last))
-    return tuple(left)
+            remaining.append((first, last))
+    return tuple(remaining)
 
 
-def common(ranges: Ranges, others: Ranges) -> Ranges:
-    return without(ranges, without(ranges, others))
+def intersect_ranges(ranges: Ranges, others: Ranges) -> Ranges:
+    return subtract_ranges(ranges, subtract_ranges(ranges, others))
 
 
 def size(ranges: Ranges) -> int:
     return sum(last - first + 1 for first, last in ranges)
 
 
-def has(ranges: Ranges, number: int) -> bool:
-    place = bisect_right(ranges, (number, inf)) - 1
-    return place >= 0 and number <= ranges[place][1]
+def ranges_contain(ranges: Ranges, number: int) -> bool:
+    position = bisect_right(ranges, (number, inf)) - 1
+    return position >= 0 and number <= ranges[position][1]
 
 
 def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
@@ -68,13 +68,13 @@ def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
         yield first, last
 
 
-def places(numbers: Sequence[int], ranges: Iterable[tuple[int, int]]) -> Ranges:
+def positions_in(numbers: Sequence[int], ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Return where in an ascending sequence the numbers of these ranges are."""
     pairs = ((bisect_left(numbers, first), bisect_right(numbers, last) - 1) for first, last in ranges)
-    return joined(pair for pair in pairs if pair[0] <= pair[1])
+    return union_ranges(pair for pair in pairs if pair[0] <= pair[1])
 
 
-class NumbersIn(Sequence[int]):
+class RangeSequence(Sequence[int]):
     """The numbers of ranges in order, as a `range` has those of one; it costs what its ranges cost."""
 
     def __init__(self, ranges: Ranges) -> None:
@@ -85,20 +85,20 @@ class NumbersIn(Sequence[int]):
         return self._ends[-1] if self._ends else 0
 
     @overload
-    def __getitem__(self, place: int) -> int: ...
+    def __getitem__(self, position: int) -> int: ...
     @overload
-    def __getitem__(self, place: slice) -> list[int]: ...
-    def __getitem__(self, place: int | slice) -> int | list[int]:
-        if isinstance(place, slice):
-            return [self[each] for each in range(*place.indices(len(self)))]
-        place = place + len(self) if place < 0 else place
-        if not 0 <= place < len(self):
-            raise IndexError(place)
-        part = bisect_right(self._ends, place)
-        return self._ranges[part][1] + 1 - (self._ends[part] - place)
+    def __getitem__(self, position: slice) -> list[int]: ...
+    def __getitem__(self, position: int | slice) -> int | list[int]:
+        if isinstance(position, slice):
+            return [self[each] for each in range(*position.indices(len(self)))]
+        position = position + len(self) if position < 0 else position
+        if not 0 <= position < len(self):
+            raise IndexError(position)
+        part = bisect_right(self._ends, position)
+        return self._ranges[part][1] + 1 - (self._ends[part] - position)
 
     def __contains__(self, number: object) -> bool:
-        return isinstance(number, int) and has(self._ranges, number)
+        return isinstance(number, int) and ranges_contain(self._ranges, number)
 
     def __iter__(self) -> Iterator[int]:
         return chain.from_iterable(range(first, last + 1) for first, last in self._ranges)
@@ -107,7 +107,7 @@ class NumbersIn(Sequence[int]):
         """Return where a number is; ValueError where it isn't, between `start` and `stop` if they are given."""
         if number in self:
             part = bisect_right(self._ranges, (number, inf)) - 1
-            place = self._ends[part] - (self._ranges[part][1] - number) - 1
-            if start <= place < (len(self) if stop is None else stop):
-                return place
+            position = self._ends[part] - (self._ranges[part][1] - number) - 1
+            if start <= position < (len(self) if stop is None else stop):
+                return position
         raise ValueError(f"{number} is not in {self._ranges}.")

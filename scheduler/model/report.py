@@ -31,18 +31,18 @@ class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """
 
     peak: Resources
-    sure_permille: int = 0
+    confidence_permille: int = 0
     learns_cpu: bool = False
     learns_memory: bool = False
     pressure: tuple[int, ...] = ()
 
 
 TagsText = Annotated[str, msgspec.Meta(max_length=512)]
-TROUBLE_CHARS_MAX = 160
+FAULT_CHARS_MAX = 160
 REASON_CHARS_MAX = 100
 NO_REASON = ("", "", 0)
 """Of an open node. Only this very value is left out of what is gossiped."""
-TroubleText = Annotated[str, msgspec.Meta(max_length=TROUBLE_CHARS_MAX)]
+FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 
 class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -77,7 +77,7 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     draining: bool = False
     runs: TagsText = ""
     tiers: tuple[PreemptibleCapacity, ...] = ()
-    trouble: TroubleText = ""
+    trouble: FaultText = ""
     unix_s: int = 0
     clock_off_s: int = 0
     orphans: tuple[tuple[str, int], ...] = ()

@@ -11,8 +11,8 @@ import msgspec
 
 from scheduler.model.job import JobSpec
 
-RUNS_KEPT = 10
-_MARK = "\t"
+RUN_HISTORY_MAX = 10
+_SEPARATOR = "\t"
 """No client's submission key has it, so that none is taken for a run's."""
 
 
@@ -92,11 +92,11 @@ def run_key(name: str, unix_s: int, manual: int = 0) -> str:
     `manual` numbers the runs that users start within one second, from 1. It is written as leading zeros because
     earlier releases parse everything after the name as an integer.
     """
-    return f"{_MARK}{name}{_MARK}{'0' * manual}{unix_s}"
+    return f"{_SEPARATOR}{name}{_SEPARATOR}{'0' * manual}{unix_s}"
 
 
-def run_of(submission_key: str) -> tuple[str, int]:
+def parse_run_key(submission_key: str) -> tuple[str, int]:
     """Return the schedule's name and the moment of a run, by the key that it was submitted with; "" for other jobs."""
-    nothing, _, rest = submission_key.partition(_MARK)
-    name, _, unix_s = rest.partition(_MARK)
-    return (name, int(unix_s)) if name and not nothing else ("", 0)
+    prefix, _, rest = submission_key.partition(_SEPARATOR)
+    name, _, unix_s = rest.partition(_SEPARATOR)
+    return (name, int(unix_s)) if name and not prefix else ("", 0)

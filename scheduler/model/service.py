@@ -22,13 +22,13 @@ from scheduler.model.spec.placement import RULES_MAX
 from scheduler.model.task import AllocationId
 
 REPLICAS_MAX = 1_000
-VERSIONS_KEPT = 3
+VERSION_HISTORY_MAX = 3
 INSTANCES_MAX = 1_000
 """The most instances of one service on one node."""
-OWN_RULES = 2
+IMPLICIT_RULES = 2
 """So many labels, and rules of a kind, are added to what a service says of its placement."""
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
-_TAKEN = re.compile(r"job-?[0-9].*|task-[0-9].*|rank-[0-9].*")
+_RESERVED_NAME = re.compile(r"job-?[0-9].*|task-[0-9].*|rank-[0-9].*")
 """First words of tasks' own names."""
 
 
@@ -77,7 +77,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         others = (each for each in self.versions if each.well and each.number < self.version and each.spec != spec)
         return max((each.number for each in others), default=0)
 
-    def proven_by(self, number: int) -> Service:
+    def with_proven_version(self, number: int) -> Service:
         """Return the service with a version that was well, to be gone back to."""
         versions = tuple(replace(each, well=each.well or each.number == number) for each in self.versions)
         return replace(self, versions=versions, proven=number)
@@ -110,8 +110,8 @@ class ServedPort(msgspec.Struct, frozen=True, gc=False, array_like=True):
     protocol: str
     port: int
     address: str
-    at: int
-    own: int
+    target_port: int
+    container_port: int
     local: bool = False
 
 
@@ -135,7 +135,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     reported: HealthState = HealthState.NONE
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether it takes requests, and its node has no doubt of it."""
         return self.state is InstanceState.READY and self.reported is not HealthState.STARTING
 
@@ -193,14 +193,14 @@ def service_key(owner: str, name: str) -> str:
 
 
 def is_service_name(name: str) -> bool:
-    return _NAME.fullmatch(name) is not None and _TAKEN.fullmatch(name) is None
+    return _NAME.fullmatch(name) is not None and _RESERVED_NAME.fullmatch(name) is None
 
 
 def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None:
     """Raise InvalidSpec for the first thing that no service can have; the spec itself is checked like any job's."""
-    good = is_service_name(name)
+    valid = is_service_name(name)
     require(
-        good,
+        valid,
         "name",
         name,
         "Use 1 to 63 lowercase letters, digits or hyphens. Start with a letter and do not end with a hyphen. "
@@ -238,12 +238,12 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         "A service is always restarted. Use 'always', or omit the option.",
     )
     for field in ("labels", "apart", "prefer_apart"):
-        most, count = RULES_MAX - OWN_RULES, len(getattr(spec.placement, field))
+        maximum, count = RULES_MAX - IMPLICIT_RULES, len(getattr(spec.placement, field))
         require(
-            count <= most,
+            count <= maximum,
             f"placement.{field}",
             count,
-            f"A service can have at most {most} entries, because Fofoca adds some of its own.",
+            f"A service can have at most {maximum} entries, because Fofoca adds some of its own.",
         )
     publish = spec.networking.publish
     require(
@@ -253,7 +253,7 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         "A service on the host network cannot use --publish. Use the bridge network.",
     )
     ports = [(each.protocol, each.host_port) for each in publish]
-    good = len(set(ports)) == len(ports) <= PORTS_MAX
+    valid = len(set(ports)) == len(ports) <= PORTS_MAX
     require(
-        good, "networking.publish", len(ports), f"Publish at most {PORTS_MAX} ports, and use each host port only once."
+        valid, "networking.publish", len(ports), f"Publish at most {PORTS_MAX} ports, and use each host port only once."
     )

@@ -147,13 +147,18 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
 
 def check_setting(name: str, value: AnySetting | None) -> None:
     """Raise InvalidSpec for the first thing that makes no sense."""
-    kind, _, own = name.partition("/")
+    kind, _, short_name = name.partition("/")
     require(kind in KINDS, "kind", kind, f"Use one of: {', '.join(KINDS)}.")
-    require(_NAME.fullmatch(own), "name", own, "1 to 63 letters, digits, '.', '_' or '-', not starting with '.' or '-'")
     require(
-        own != EVERYONE or kind == "user",
+        _NAME.fullmatch(short_name),
         "name",
-        own,
+        short_name,
+        "1 to 63 letters, digits, '.', '_' or '-', not starting with '.' or '-'",
+    )
+    require(
+        short_name != EVERYONE or kind == "user",
+        "name",
+        short_name,
         "Only a user setting can have the name *, which stands for all other users.",
     )
     if value is None:
@@ -171,9 +176,9 @@ def check_setting(name: str, value: AnySetting | None) -> None:
                 len(value.constraints),
                 "A partition can have at most 8 constraints.",
             )
-            least, most = value.time_limit_default_s or 0, value.time_limit_max_s
-            expected = f"The value must not exceed time_limit_max_s, which is {most}."
-            require(most is None or least <= most, "time_limit_default_s", least, expected)
+            default_s, maximum_s = value.time_limit_default_s or 0, value.time_limit_max_s
+            expected = f"The value must not exceed time_limit_max_s, which is {maximum_s}."
+            require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
         case Reservation():
             require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
             require(
@@ -182,14 +187,16 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             ordered = 0 < value.start_unix_s < value.end_unix_s <= 1e11
             require(ordered, "end_unix_s", value.end_unix_s, "The end time must be after the start time.")
         case Ranking() | Preemption():
-            require(own == "default", "name", own, f"There is only one {kind} setting. Use {kind}/default.")
+            require(
+                short_name == "default", "name", short_name, f"There is only one {kind} setting. Use {kind}/default."
+            )
 
 
 def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:
     for field, names in (("users", users), ("accounts", accounts)):
         require(len(names) <= NAMES_MAX, field, len(names), f"List at most {NAMES_MAX} names.")
-        wrong = next((each for each in names if not _NAME.fullmatch(each)), None)
-        require(wrong is None, field, wrong, "Use names of 1 to 63 letters, digits, '.', '_' or '-'.")
+        invalid = next((each for each in names if not _NAME.fullmatch(each)), None)
+        require(invalid is None, field, invalid, "Use names of 1 to 63 letters, digits, '.', '_' or '-'.")
 
 
 def limits_as_resources(value: Account | User | Licence) -> Resources:

@@ -15,7 +15,7 @@ from scheduler.model.errors import IllegalTransition
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 
-ASKED_HOSTS_MAX = 20
+REQUESTED_HOSTS_MAX = 20
 """Of the hosts that a site was asked for by without their being declared, the last ones count."""
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
@@ -88,7 +88,7 @@ def next_phase(phase: SitePhase, step: SiteStep) -> SitePhase:
     return after
 
 
-def is_container(spec: JobSpec) -> bool:
+def is_site_job(spec: JobSpec) -> bool:
     return any(name == APPLICATION_VARIABLE for name, _ in spec.env)
 
 
@@ -125,23 +125,23 @@ class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     def container(self) -> JobSpec:
         """What is to run: the spec, told its host and what it is."""
         host = self.realhost or next((host for host in self.hosts if host[0] != "*"), "")
-        told = ((HOST_VARIABLE, host), (APPLICATION_VARIABLE, self.application))
-        return msgspec.structs.replace(self.spec, env=(*self.spec.env, *told))
+        site_env = ((HOST_VARIABLE, host), (APPLICATION_VARIABLE, self.application))
+        return msgspec.structs.replace(self.spec, env=(*self.spec.env, *site_env))
 
-    def running_as(self, known: Site) -> Site:
+    def with_container_of(self, previous: Site) -> Site:
         """Return this wish with the container of an earlier one."""
-        same = {name: getattr(known, name) for name in ("spec", "port", "application", "ready_path", "ready_s")}
+        same = {name: getattr(previous, name) for name in ("spec", "port", "application", "ready_path", "ready_s")}
         return msgspec.structs.replace(self, **same)
 
-    def with_known_hosts(self, known: Site) -> Site:
+    def with_known_hosts(self, previous: Site) -> Site:
         """Return this wish with the hosts that an earlier one was asked for by, if both declare the same.
 
         Visitors come by several names (www or not), each request says but one, and none is to unsay another.
         """
-        if self.declared != known.declared:
+        if self.declared != previous.declared:
             return self
-        asked = [host for host in dict.fromkeys((*known.hosts, *self.hosts)) if host not in self.declared]
-        return msgspec.structs.replace(self, hosts=(*self.declared, *asked[-ASKED_HOSTS_MAX:]))
+        requested = [host for host in dict.fromkeys((*previous.hosts, *self.hosts)) if host not in self.declared]
+        return msgspec.structs.replace(self, hosts=(*self.declared, *requested[-REQUESTED_HOSTS_MAX:]))
 
 
 class SiteUse(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -210,7 +210,7 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
         return self.phase in (SitePhase.AWAKE, SitePhase.BROKEN) or self.hopeless or self.failing
 
 
-class KeptSite(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class ControlledSite(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A site as two keepers compare it."""
 
     key: str

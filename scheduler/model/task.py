@@ -55,10 +55,12 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
     ports: tuple[tuple[str, int, int], ...] = ()
     host: str = ""
 
-    def ways_to(self, protocol: str, port: int) -> tuple[tuple[str, int], ...]:
+    def routes_to(self, protocol: str, port: int) -> tuple[tuple[str, int], ...]:
         """Return where any node reaches a port: at the task's node where it is published, else at its own addresses."""
         if self.host:
-            published = [host_port for kind, host_port, own in self.ports if (kind, own) == (protocol, port)]
+            published = [
+                host_port for kind, host_port, task_port in self.ports if (kind, task_port) == (protocol, port)
+            ]
             if published or not self.addresses:
                 return ((self.host, (published or [port])[0]),)
         return tuple((address, port) for address in self.addresses)
@@ -103,8 +105,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     @property
     def failed(self) -> bool:
         """Whether it went wrong, and not because its node was told to end it."""
-        by_itself = not self.stopped or self.timed_out or self.oom_killed or bool(self.unhealthy)
-        return by_itself and not self.success
+        not_requested = not self.stopped or self.timed_out or self.oom_killed or bool(self.unhealthy)
+        return not_requested and not self.success
 
     @property
     def lost(self) -> bool:
@@ -130,7 +132,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
         return f"exit code {self.exit_code}"
 
 
-ATTEMPTS_KEPT = 5
+ATTEMPT_HISTORY_MAX = 5
 """How many ended attempts of a task are kept: their results by its home, their output by the node."""
 
 

@@ -13,14 +13,14 @@ from typing import Annotated
 import msgspec
 
 from scheduler.model.job import JobKind, JobSpec, OnLost
-from scheduler.model.ranges import NumbersIn, Ranges
-from scheduler.model.spec.files import OWN
+from scheduler.model.ranges import Ranges, RangeSequence
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import Allocation, AllocationId, Result
 
 RANGE_S = 1.0
 """For how long a range begins tasks: so much later at most than without ranges does a better-ranked job get a slot."""
-LASTING_S = 0.5
+LONG_RUNNING_S = 0.5
 """A task that has run for so long leaves its range with its slot, and is an allocation like any other."""
 RANGE_TASKS_MAX = 1000
 ARRAY_TASKS_MIN = 50
@@ -28,11 +28,11 @@ ARRAY_TASKS_MIN = 50
 FIRST_ATTEMPT = 1
 """Only tasks that were never tried are in ranges."""
 
-RANGES, OF_ALL, OF_KEPT = "ranges", "all", "kept"
+RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE = "ranges", "all", "kept"
 """The label of nodes that work off ranges: of all arrays (plain processes), or of those that share containers."""
 
 Indices = Annotated[tuple[int, ...], msgspec.Meta(max_length=RANGE_TASKS_MAX)]
-_ANYWHERE = Placement()
+_NO_PLACEMENT_RULES = Placement()
 
 
 class RangeId(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -58,7 +58,7 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
     timeline: str = ""
 
     def indices(self) -> list[int]:
-        return list(map(self.spec.indices().__getitem__, NumbersIn(self.places)))
+        return list(map(self.spec.indices().__getitem__, RangeSequence(self.places)))
 
     def allocation(self, index: int) -> Allocation:
         """Return what one of its tasks would be if it had come alone."""
@@ -77,16 +77,16 @@ class RangeProgress(msgspec.Struct, frozen=True, gc=False, array_like=True):
     id: RangeId
     slots: int
     ended: Annotated[tuple[tuple[int, Result], ...], msgspec.Meta(max_length=RANGE_TASKS_MAX)] = ()
-    lasting: Indices = ()
+    long_running: Indices = ()
     untouched: Indices = ()
     unknown: Indices = ()
     cause: Annotated[str, msgspec.Meta(max_length=1000)] = ""
 
     def indices(self) -> tuple[int, ...]:
-        return (*(index for index, _ in self.ended), *self.lasting, *self.untouched, *self.unknown)
+        return (*(index for index, _ in self.ended), *self.long_running, *self.untouched, *self.unknown)
 
 
-def fits_ranges(spec: JobSpec) -> bool:
+def can_use_ranges(spec: JobSpec) -> bool:
     """Whether a job's tasks may begin before their home and their node's guards know of it.
 
     So they must bear a second run, need nothing that is handed out or watched task by task, and be unable to take more
@@ -94,8 +94,13 @@ def fits_ranges(spec: JobSpec) -> bool:
     """
     if spec.array is None or len(spec.array) < ARRAY_TASKS_MIN or spec.kind is not JobKind.BATCH:
         return False
-    watched = spec.attached or spec.life.health is not None or spec.limit.memory_bytes > spec.request.memory_bytes
-    watched = watched or spec.life.image_health is not None or spec.life.terminal or spec.life.stdin_open
-    own_volume = any(each.name == OWN for each in spec.files.volumes)
-    handed_out = spec.request.extra or spec.limits.devices or spec.files.root_bytes or own_volume
-    return spec.on_lost is OnLost.REQUEUE and spec.placement == _ANYWHERE and not watched and not handed_out
+    monitored = spec.attached or spec.life.health is not None or spec.limit.memory_bytes > spec.request.memory_bytes
+    monitored = monitored or spec.life.image_health is not None or spec.life.terminal or spec.life.stdin_open
+    personal_volume = any(each.name == PERSONAL_VOLUMES_ROOT for each in spec.files.volumes)
+    assigned_per_task = spec.request.extra or spec.limits.devices or spec.files.root_bytes or personal_volume
+    return (
+        spec.on_lost is OnLost.REQUEUE
+        and spec.placement == _NO_PLACEMENT_RULES
+        and not monitored
+        and not assigned_per_task
+    )

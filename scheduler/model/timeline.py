@@ -23,16 +23,16 @@ ZERO_UNIX_S = 1_767_225_600
 TIMELINES_MAX = 16
 
 
-class Pace(NamedTuple):
+class SequenceRate(NamedTuple):
     """How fast sequences made of the time grow, and how far: more than a home gives out between two that it begins."""
 
     per_s: int
     highest: int
 
 
-SHORT_IDS = Pace(16_384, (1 << 53) // 1000)
+SHORT_IDS = SequenceRate(16_384, (1 << 53) // 1000)
 """Until 2043; JSON's readers take any number up to there."""
-LONG_IDS = Pace(128, 10**11)
+LONG_IDS = SequenceRate(128, 10**11)
 """Of homes above 999, until 2050: their ids have less room (`job_id.py`), and such clusters more homes."""
 
 
@@ -68,10 +68,10 @@ def timeline_of(timelines: Sequence[Timeline], job_id: int) -> str | None:
     return next((each.id for each in timelines if each.covers(job_id)), None)
 
 
-def answers_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
+def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
     """Whether a home with these timelines is the one that gave out this id in that timeline ("": not known)."""
-    own = timeline_of(timelines, job_id)
-    return own is not None and (not own or not timeline or own == timeline)
+    issuing = timeline_of(timelines, job_id)
+    return issuing is not None and (not issuing or not timeline or issuing == timeline)
 
 
 class HomeIndex:
@@ -94,8 +94,8 @@ class HomeIndex:
         by_number: dict[int, tuple[Timeline, ...]] = {}
         for each in timelines or (Timeline(""),):
             by_number[each.number or number] = (*by_number.get(each.number or number, ()), each)
-        for its_number, its_timelines in by_number.items():
-            self._timelines.setdefault(its_number, {})[name] = its_timelines
+        for timeline_number, number_timelines in by_number.items():
+            self._timelines.setdefault(timeline_number, {})[name] = number_timelines
         self._numbers[name] = set(by_number)
         self._boot_epochs[name] = boot_epoch
 
@@ -114,40 +114,40 @@ class HomeIndex:
             return next(iter(homes))
 
         def claim(name: str) -> tuple[int, bool, int]:
-            begun = [(each.first, not each.last or sequence <= each.last) for each in homes[name]]
-            return *max((each for each in begun if each[0] <= sequence), default=(0, False)), self._boot_epochs[name]
+            starts = [(each.first, not each.last or sequence <= each.last) for each in homes[name]]
+            return *max((each for each in starts if each[0] <= sequence), default=(0, False)), self._boot_epochs[name]
 
         return max(homes, key=claim)
 
 
-def _pace_of(number: int) -> Pace:
+def _rate_for(number: int) -> SequenceRate:
     return SHORT_IDS if number <= SHORT_NUMBER_MAX else LONG_IDS
 
 
 def unix_s_of(sequence: int, number: int) -> float:
     """Return when a sequence was made of the time, for a home of this number."""
-    return ZERO_UNIX_S + sequence / _pace_of(number).per_s
+    return ZERO_UNIX_S + sequence / _rate_for(number).per_s
 
 
 def sequence_at(unix_s: float, number: int) -> int:
     """Return the sequence that is made of a moment, for a home of this number: no later timeline begins below it."""
-    return int((unix_s - ZERO_UNIX_S) * _pace_of(number).per_s)
+    return int((unix_s - ZERO_UNIX_S) * _rate_for(number).per_s)
 
 
-def first_sequence(unix_s: float, number: int, last: int = 0, chance: float = 0.0) -> int:
+def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.0) -> int:
     """Return where a timeline that isn't a home's first begins, for one of this number; ClockUnset.
 
     `last`: the highest sequence of that number that the ledger knows of. If the clock shows less, one of the two was
     wrong, and what was given out above `last` is not known: then it begins some way above, as far as `chance` (0 to 1)
     says.
     """
-    pace, first = _pace_of(number), sequence_at(unix_s, number)
-    if not 0 < first < pace.highest:
+    rate, first = _rate_for(number), sequence_at(unix_s, number)
+    if not 0 < first < rate.highest:
         raise ClockUnset(
             f"This host's clock is years {'behind' if first <= 0 else 'ahead'}. The ledger may be missing job IDs that "
             "were already issued, so new IDs must be derived from the time. Set the clock first."
         )
-    return first if first > last else last + 1 + int(chance * pace.per_s * 86_400)
+    return first if first > last else last + 1 + int(jitter * rate.per_s * 86_400)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,17 +168,17 @@ class StartEvidence:
     """The files are not those that the last agent wrote."""
     left_behind: str = ""
     """What an earlier ledger's agent left on this host."""
-    known: str = ""
+    seen_by_peers: str = ""
     """What other nodes know of an earlier start that this ledger does not know."""
-    nobody_asked: bool = False
+    peers_unavailable: bool = False
     """There are other nodes, and none of them could tell."""
 
-    def why_new_timeline(self) -> str:
+    def new_timeline_reason(self) -> str:
         """Return why ids may have been given out that this ledger doesn't know; empty when it knows all."""
         if self.lacks_commits:
             return self.lacks_commits
-        if self.known:
-            return self.known
+        if self.seen_by_peers:
+            return self.seen_by_peers
         if self.renumbered:
             return "this node's number has changed"
         if self.behind:
@@ -191,6 +191,6 @@ class StartEvidence:
             return f"the ledger is empty, but {self.left_behind}"
         return (
             "the ledger is empty, and no other node could be queried about an earlier ledger"
-            if self.nobody_asked
+            if self.peers_unavailable
             else ""
         )

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
-from scheduler.model.ranges import joined
+from scheduler.model.ranges import union_ranges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec import (
     files,
@@ -51,11 +51,11 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
     _require(_NAME.fullmatch(spec.name), "name", spec.name, NAME_EXPECTED)
     _check_command(spec)
     _require(not any("\0" in each for each in spec.argv), "argv", spec.argv, "The command must not contain NUL bytes.")
-    other = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
-    if other:
+    needs_full_check = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
+    if needs_full_check:
         _check_resources(spec.request, spec.limit)
     _check_env(spec.env)
-    if other:
+    if needs_full_check:
         if spec.array is not None:
             _check_array(spec.array)
         _check_numbers(spec)
@@ -70,18 +70,18 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
 
 
 def _check_command(spec: JobSpec) -> None:
-    written = spec.script is not None and bool(spec.script.text)
-    named = spec.argv[0] if spec.argv else written or (spec.image if spec.image != user.HOST_IMAGE else "")
-    _require(named, "argv", spec.argv, "Give a command to run, or an image that has a default command.")
+    has_script = spec.script is not None and bool(spec.script.text)
+    has_command = spec.argv[0] if spec.argv else has_script or (spec.image if spec.image != user.HOST_IMAGE else "")
+    _require(has_command, "argv", spec.argv, "Give a command to run, or an image that has a default command.")
     _require(
-        not (written and spec.argv),
+        not (has_script and spec.argv),
         "argv",
         spec.argv,
         "A job with a script cannot also have a command. Pass arguments in script.arguments.",
     )
-    alone = bool(spec.image) and not (spec.argv or written)
+    uses_entrypoint = bool(spec.image) and not (spec.argv or has_script)
     _require(
-        alone or not spec.arguments,
+        uses_entrypoint or not spec.arguments,
         "arguments",
         spec.arguments,
         "These arguments go to the image's entrypoint, so they require an image and no command.",
@@ -94,12 +94,12 @@ def _check_command(spec: JobSpec) -> None:
     )
     if spec.script is not None:
         script.check(spec.script)
-        own = spec.user is not None or not spec.script.has_files
+        allowed = spec.user is not None or not spec.script.has_files
         expected = (
             "The options --input, --output and --error require a local account on a node. "
             "Submit on a node as a regular user, without a token."
         )
-        _require(own, "script.stdout", spec.script.stdout or spec.script.stdin or spec.script.stderr, expected)
+        _require(allowed, "script.stdout", spec.script.stdout or spec.script.stdin or spec.script.stderr, expected)
     if spec.user is not None:
         user.check(spec.user)
     expected = (
@@ -127,23 +127,23 @@ def _check_parts(spec: JobSpec) -> None:
         _check_quota(spec)
     if spec.networking != plain.networking:
         networking.check(spec.networking)
-        own = not spec.networking.sysctls or spec.network in (networking.BRIDGE, "none")
+        allowed = not spec.networking.sysctls or spec.network in (networking.BRIDGE, "none")
         _require(
-            own,
+            allowed,
             "networking.sysctls",
             f"with the network {spec.network}",
             "Sysctls require a private network namespace. Use the network mode bridge or none.",
         )
     if spec.files != plain.files:
         files.check(spec.files)
-        shown = [each.target for each in spec.files.configs]
+        targets = [each.target for each in spec.files.configs]
         expected = "Config files cannot be added to the host's file system. Use an image other than 'host'."
-        _require(not shown or spec.image != user.HOST_IMAGE, "files.configs", shown, expected)
+        _require(not targets or spec.image != user.HOST_IMAGE, "files.configs", targets, expected)
     if spec.security != plain.security:
         security.check(spec.security)
-        of_image = not spec.security.groups or (spec.user is None and not spec.reuse)
+        groups_allowed = not spec.security.groups or (spec.user is None and not spec.reuse)
         expected = "Groups cannot be added with `reuse`, or for a host user, whose groups come from the host."
-        _require(of_image, "security.groups", list(spec.security.groups), expected)
+        _require(groups_allowed, "security.groups", list(spec.security.groups), expected)
     if spec.life != plain.life:
         life.check(spec.life)
         _check_life(spec)
@@ -168,14 +168,14 @@ def _check_parts(spec: JobSpec) -> None:
             "A gang is requeued or fails as a whole. Use requeue or fail.",
         )
         _require(
-            not spec.placement.hard and not spec.placement.prefer_spread,
+            not spec.placement.has_hard_rules and not spec.placement.prefer_spread,
             "placement",
             "with a gang",
             "A gang already runs on distinct nodes, and supports only labels, prefer_near and prefer_apart.",
         )
-        one_by_one = spec.queueing.corresponding is not None
+        has_aftercorr = spec.queueing.corresponding is not None
         _require(
-            not one_by_one,
+            not has_aftercorr,
             "gang",
             "with aftercorr",
             "A gang starts as a whole, so it cannot have a per-task dependency.",
@@ -216,34 +216,41 @@ def _check_resources(request: Resources, limit: Resources) -> None:
 
 
 def _check_quota(spec: JobSpec) -> None:
-    period_us, asked = spec.limits.cpu_period_us, spec.limit.cpu_milli
-    least = limits.cpu_limit_milli_min(period_us)
+    period_us, limit_milli = spec.limits.cpu_period_us, spec.limit.cpu_milli
+    minimum = limits.cpu_limit_milli_min(period_us)
     expected = (
-        f"Use 0, or at least {least} with a period of {period_us} microseconds. The kernel rejects quotas below 1 ms."
+        f"Use 0, or at least {minimum} with a period of {period_us} microseconds. The kernel rejects quotas below 1 ms."
     )
-    _require(asked == 0 or asked >= least or least == limits.CPU_LIMIT_MILLI_MIN, "limit.cpu_milli", asked, expected)
+    _require(
+        limit_milli == 0 or limit_milli >= minimum or minimum == limits.CPU_LIMIT_MILLI_MIN,
+        "limit.cpu_milli",
+        limit_milli,
+        expected,
+    )
 
 
 def _check_life(spec: JobSpec) -> None:
     health = spec.life.health
-    reached = health is None or not health.connects or spec.network != "none"
+    reachable = health is None or not health.connects or spec.network != "none"
     _require(
-        reached,
+        reachable,
         "life.health",
         "tcp or http without a network",
         "TCP and HTTP checks require a network. Use a command check, or the bridge network.",
     )
-    one = health is None or spec.life.image_health is None or (spec.service is not None and spec.service.port_check)
+    single_check = (
+        health is None or spec.life.image_health is None or (spec.service is not None and spec.service.port_check)
+    )
     _require(
-        one,
+        single_check,
         "life.health",
         "with overrides for the image's check",
         "Either define a complete health check or override the image's check, not both.",
     )
     for name in ("terminal", "stdin_open"):
-        alone = not getattr(spec.life, name) or not (spec.shares_containers or spec.user is not None)
+        allowed = not getattr(spec.life, name) or not (spec.shares_containers or spec.user is not None)
         _require(
-            alone,
+            allowed,
             f"life.{name}",
             True,
             "This option cannot be used with `reuse`, or for a job that runs as a host user.",
@@ -289,9 +296,9 @@ def _check_array(array: ArrayRange) -> None:
     _require(array.last < 1 << 31, "array", text, "The indices must be below 2147483648.")
     _require(array.throttle >= 0, "array", text, "The limit after % must be at least 1. Omit it for no limit.")
     if array.listed:
-        whole = array.step == 1 and (array.listed[0][0], array.listed[-1][1]) == (array.first, array.last)
+        spans_array = array.step == 1 and (array.listed[0][0], array.listed[-1][1]) == (array.first, array.last)
         _require(
-            whole and joined(array.listed) == array.listed,
+            spans_array and union_ranges(array.listed) == array.listed,
             "array",
             text,
             "The listed indices must be in ascending order, from FIRST to LAST.",
@@ -304,15 +311,17 @@ def _check_numbers(spec: JobSpec) -> None:
     _require(1 <= spec.pids_max <= 1 << 22, "pids_max", spec.pids_max, "Use a number from 1 to 4194304.")
     _require(0 <= spec.stop_grace_s <= 3600, "stop_grace_s", spec.stop_grace_s, "Use 0 to 3600 seconds.")
     if spec.time_limit_s is not None:
-        good = math.isfinite(spec.time_limit_s) and spec.time_limit_s > 0
-        _require(good, "time_limit_s", spec.time_limit_s, "Use a positive number of seconds.")
+        valid = math.isfinite(spec.time_limit_s) and spec.time_limit_s > 0
+        _require(valid, "time_limit_s", spec.time_limit_s, "Use a positive number of seconds.")
 
 
 def _check_constraints(constraints: tuple[Constraint, ...]) -> None:
     _require(len(constraints) <= 32, "constraints", len(constraints), "A job can have at most 32 constraints.")
-    most = max((len(each.alternatives) for each in constraints), default=0)
-    _require(most <= 32, "constraints", most, "A constraint can have at most 32 alternatives.")
-    for each in (one for listed in constraints for one in listed.alternatives):
+    alternative_count = max((len(each.alternatives) for each in constraints), default=0)
+    _require(
+        alternative_count <= 32, "constraints", alternative_count, "A constraint can have at most 32 alternatives."
+    )
+    for each in (alternative for listed in constraints for alternative in listed.alternatives):
         _require(_LABEL.fullmatch(each.label), "constraint", each.label, "Use the name of a node label.")
         if each.operator in (Operator.IN, Operator.NOT_IN):
             _require(each.values, f"constraint on {each.label}", each.values, "Give at least one value.")

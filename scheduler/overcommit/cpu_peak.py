@@ -28,24 +28,24 @@ from scheduler.overcommit.relatives import Levels, Relatives
 STEPS_PER_HOUR = 12
 HOURS = 24
 STEPS_PER_DAY = STEPS_PER_HOUR * HOURS
-COUNTED_ON = 0.6
+DEPARTURE_DISCOUNT = 0.6
 """The part of the usual departures that is counted on, because the tasks that stay may be the ones that want most."""
 PEAKS_MAX = 2 * STEPS_PER_DAY
-WORST = 0.02
+TAIL_FRACTION = 0.02
 """How many of the remembered moments count as the worst, from which rarer ones are estimated."""
 MARGIN_MIN, MARGIN_MAX = -3.0, 5.0
-MISS = 2.0
+MARGIN_STEP = 2.0
 """How much a step with too little CPU widens the margin."""
-HELD = 0.1
+LEVEL_ANCHORING = 0.1
 """How strongly levels are tied to a day's mean. Otherwise tasks that all grow would seem ever smaller and busier."""
-PRESENT = 0.4
+EXCESS_PERSISTENCE = 0.4
 """The part of the present demand beyond the expected that will last."""
 FIRST_RATIO, LATER_RATIO = 2.0, 10.0
 """The most that is promised at first, and after nearly a whole day. Later only experience counts."""
 UNSEEN_HOUR = 1.6
 """How much busier than the busiest known hour an unknown one may be."""
 SHARE_MIN = 0.001
-LENT_DAYS = 0.5
+BORROWED_DAYS = 0.5
 """The weight of a day known from other nodes, compared with a day of this node's own."""
 
 
@@ -58,7 +58,7 @@ class Sample(NamedTuple):
     used: float
 
 
-class Day(msgspec.Struct, frozen=True, array_like=True):
+class DailyProfile(msgspec.Struct, frozen=True, array_like=True):
     """What a node knows of all its tasks together: their use by request, and by the hour how busy they are beside the
     mean of a day; how their use varies; by how much they pass the expected at worst."""
 
@@ -68,7 +68,7 @@ class Day(msgspec.Struct, frozen=True, array_like=True):
     worst: float
 
 
-class Hour:
+class HourlyLoad:
     """How busy everybody was in this hour of the last days."""
 
     __slots__ = ("busy", "steps")
@@ -96,41 +96,43 @@ class PeakEstimator:
         self.risk = risk
         self.levels = Levels()
         self.steps = 0
-        self.lent_days = 0.0
+        self.borrowed_days = 0.0
         self.share = 0.0
         """The share of their requests that tasks use on average over a day."""
         self.usual_busy = 1.0
         """How busy everybody is on that mean, as levels count it: they know how tasks compare, and not how much a day
         has of them."""
         self.variance = 0.0
-        self.leaving = 0.0
+        self.departure_rate = 0.0
         """Which share of the tasks leaves in a step."""
         self.margin = 0.0
-        self.hours = [Hour() for _ in range(HOURS)]
+        self.hours = [HourlyLoad() for _ in range(HOURS)]
         self.peaks: list[float] = []
         """By how much more was wanted than the hour lets expect, step by step."""
         self.busiest = 1.0
         """How busy all that are here now may be at worst, as long as they stay, beside the mean of a day."""
-        self.beyond = 0.0
+        self.excess_cores = 0.0
         """What is wanted now beyond the expected, as far as it will last."""
 
     @property
     def days_known(self) -> float:
         """For how long it has seen tasks, or others have for it."""
-        return self.steps / STEPS_PER_DAY + self.lent_days
+        return self.steps / STEPS_PER_DAY + self.borrowed_days
 
-    def begin_with(self, day: Day) -> None:
-        self.share, self.variance, self.peaks = day.share, day.variance, [day.worst]
-        self.hours = [Hour(busy, 1) for busy in day.hours]
-        self.lent_days = LENT_DAYS
-        self.busiest = max(day.hours) * day.worst
+    def initialize_from(self, profile: DailyProfile) -> None:
+        self.share, self.variance, self.peaks = profile.share, profile.variance, [profile.worst]
+        self.hours = [HourlyLoad(busy, 1) for busy in profile.hours]
+        self.borrowed_days = BORROWED_DAYS
+        self.busiest = max(profile.hours) * profile.worst
 
-    def day(self) -> Day:
+    def daily_profile(self) -> DailyProfile:
         """Return what others may begin with."""
         busy = tuple(self._busy(hour) / self.usual_busy for hour in range(HOURS))
-        return Day(self.share, busy, self.variance, self._worst())
+        return DailyProfile(self.share, busy, self.variance, self._tail_ratio())
 
-    def learn(self, moment: int, samples: Sequence[Sample], available: float, over: float | None = None) -> None:
+    def learn(
+        self, step_number: int, samples: Sequence[Sample], available: float, overload_fraction: float | None = None
+    ) -> None:
         """Take one step's samples. `moment`: the step's number, counted from a midnight.
 
         `over`: in which share of the step more was wanted than there is, where that is known better.
@@ -140,17 +142,19 @@ class PeakEstimator:
             self.share = max(SHARE_MIN, total / requested)
         levels = [self.level(each.task, each.relatives, each.request) for each in samples]
         expected = sum(levels)
-        hour = moment // STEPS_PER_HOUR % HOURS
-        self.margin += MISS * ((total > available if over is None else over) - self.risk)
+        hour = step_number // STEPS_PER_HOUR % HOURS
+        self.margin += MARGIN_STEP * (
+            (total > available if overload_fraction is None else overload_fraction) - self.risk
+        )
         self.margin = min(MARGIN_MAX, max(MARGIN_MIN, self.margin))
         if expected > 0:
-            self._learn_leaving(samples)
+            self._learn_departure_rate(samples)
             self._learn_busy(hour, total / expected)
             self._learn_tasks(samples, levels, total / expected)
-        stay = exp(-COUNTED_ON * STEPS_PER_HOUR * self.leaving)
-        self.busiest = max(self._busy(hour + ahead) * stay**ahead for ahead in range(HOURS)) * self._worst()
+        stay = exp(-DEPARTURE_DISCOUNT * STEPS_PER_HOUR * self.departure_rate)
+        self.busiest = max(self._busy(hour + ahead) * stay**ahead for ahead in range(HOURS)) * self._tail_ratio()
         present = sum(self.level(each.task, each.relatives, each.request) for each in samples)
-        self.beyond = PRESENT * (total - self._busy(hour) * present)
+        self.excess_cores = EXCESS_PERSISTENCE * (total - self._busy(hour) * present)
 
     def load(self, task: Hashable, relatives: Relatives, request: float) -> Load:
         return Load(self.level(task, relatives, request), request * request, request)
@@ -159,11 +163,11 @@ class PeakEstimator:
         """Return how many cores tasks with this load in sum will want together at worst."""
         if not self.days_known:
             return load.requested
-        known = load.level * self.busiest + self.margin * sqrt(load.squares * self.variance / 2) + self.beyond
+        estimate = load.level * self.busiest + self.margin * sqrt(load.squares * self.variance / 2) + self.excess_cores
         days = self.days_known
         if days < 1:
-            known = max(known, load.requested / (FIRST_RATIO + (LATER_RATIO - FIRST_RATIO) * days * days))
-        return min(load.requested, max(0.0, known))
+            estimate = max(estimate, load.requested / (FIRST_RATIO + (LATER_RATIO - FIRST_RATIO) * days * days))
+        return min(load.requested, max(0.0, estimate))
 
     def level(self, task: Hashable, relatives: Relatives, request: float) -> float:
         """Return how much a task uses on average over a day. An unknown task is taken for an average one."""
@@ -171,11 +175,11 @@ class PeakEstimator:
 
     # --- inside
 
-    def _learn_leaving(self, samples: Sequence[Sample]) -> None:
+    def _learn_departure_rate(self, samples: Sequence[Sample]) -> None:
         before = self.levels.tasks
         if before:
             left = 1 - sum(each.task in before for each in samples) / len(before)
-            self.leaving += (left - self.leaving) / min(self.steps + 1, STEPS_PER_DAY)
+            self.departure_rate += (left - self.departure_rate) / min(self.steps + 1, STEPS_PER_DAY)
 
     def _learn_busy(self, hour: int, busy: float) -> None:
         self.steps += 1
@@ -184,17 +188,17 @@ class PeakEstimator:
         del self.peaks[:-PEAKS_MAX]
 
     def _learn_tasks(self, samples: Sequence[Sample], levels: Sequence[float], busy: float) -> None:
-        asking = [(each, level) for each, level in zip(samples, levels, strict=True) if each.request > 0]
-        if not asking:
+        requesting = [(each, level) for each, level in zip(samples, levels, strict=True) if each.request > 0]
+        if not requesting:
             return
-        share = max(SHARE_MIN, sum(each.used for each, _ in asking) / sum(each.request for each, _ in asking))
-        known = min(self.steps + self.lent_days * STEPS_PER_DAY, STEPS_PER_DAY)
+        share = max(SHARE_MIN, sum(each.used for each, _ in requesting) / sum(each.request for each, _ in requesting))
+        known = min(self.steps + self.borrowed_days * STEPS_PER_DAY, STEPS_PER_DAY)
         self.share += (share - self.share) / known
         self.usual_busy += (max(SHARE_MIN, busy) - self.usual_busy) / known
-        spread = sum(((each.used - level * busy) / each.request) ** 2 for each, level in asking)
-        self.variance += (spread / len(asking) - self.variance) / min(self.steps, 100)
-        held = busy / self._mean_busy() ** HELD
-        self.levels.learn([(each.task, each.relatives, each.used) for each, _ in asking], held)
+        spread = sum(((each.used - level * busy) / each.request) ** 2 for each, level in requesting)
+        self.variance += (spread / len(requesting) - self.variance) / min(self.steps, 100)
+        anchored_busy = busy / self._mean_busy() ** LEVEL_ANCHORING
+        self.levels.learn([(each.task, each.relatives, each.used) for each, _ in requesting], anchored_busy)
 
     def _mean_busy(self) -> float:
         """The mean over the hours seen so far: 1, apart from what the levels have not learnt yet."""
@@ -210,7 +214,7 @@ class PeakEstimator:
         unseen = 1 + (UNSEEN_HOUR - 1) * max(0.0, 1 - self.days_known)
         return max(each.busy for each in self.hours) * unseen
 
-    def _worst(self) -> float:
+    def _tail_ratio(self) -> float:
         """What will be wanted beyond the expected in moments as rare as the accepted risk.
 
         Whether they are chance or bursts: the mean of the worst that were seen, and how far these spread, tell how high
@@ -218,6 +222,6 @@ class PeakEstimator:
         """
         if not self.peaks:
             return 1.0
-        share = max(WORST, self.risk)
+        share = max(TAIL_FRACTION, self.risk)
         worst = sorted(self.peaks)[-max(2, int(share * len(self.peaks))) :]
         return fmean(worst) + (log(share / self.risk) - 1) * pstdev(worst)

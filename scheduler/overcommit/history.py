@@ -13,17 +13,17 @@ from statistics import fmean
 import msgspec
 
 from scheduler.model.errors import BadMessage
-from scheduler.overcommit.cpu_peak import HOURS, Day, Hour
-from scheduler.overcommit.memory_peak import Growth, High, Peak
+from scheduler.overcommit.cpu_peak import HOURS, DailyProfile, HourlyLoad
+from scheduler.overcommit.memory_peak import GroupPeak, Growth, Peak
 from scheduler.overcommit.node import NodeOvercommit
 from scheduler.overcommit.relatives import Level
 
 GOSSIP_KEY = "use"
 DIGEST_BYTES_MAX = 640
-RELATIVES_TOLD_MAX = 32
-TOLD_STEPS_MIN = 12.0
+DIGEST_RELATIVES_MAX = 32
+DIGEST_STEPS_MIN = 12.0
 """Relatives that were seen for less than an hour are left out of the digest."""
-DAYS_KEPT = 32
+PROFILES_MAX = 32
 _MIB = 1 << 20
 
 
@@ -89,24 +89,24 @@ def encode_history(node: NodeOvercommit) -> bytes:
     """Return all that a node has learnt; keys of tasks as text."""
     cpu, memory = node.cpu, node.memory
     tasks = (
-        _Task(str(key), level.used, level.busy, _growth(memory.tasks.get(key, Growth())), node.highs.get(key, 0.0))
+        _Task(str(key), level.used, level.busy, _growth(memory.tasks.get(key, Growth())), node.peak_cores.get(key, 0.0))
         for key, level in cpu.levels.tasks.items()
     )
     relatives = (
-        _Relative(name, level.used, level.busy, _high(memory.relatives.get(name, High())))
+        _Relative(name, level.used, level.busy, _high(memory.relatives.get(name, GroupPeak())))
         for name, level in cpu.levels.relatives.items()
     )
     return _encode(
         History(
             steps=cpu.steps,
-            lent_days=cpu.lent_days,
+            lent_days=cpu.borrowed_days,
             share=cpu.share,
             variance=cpu.variance,
             margin=cpu.margin,
-            leaving=cpu.leaving,
+            leaving=cpu.departure_rate,
             usual_busy=cpu.usual_busy,
             busiest=cpu.busiest,
-            beyond=cpu.beyond,
+            beyond=cpu.excess_cores,
             memory_margin=memory.margin,
             hours=tuple((hour.busy, hour.steps) for hour in cpu.hours),
             peaks=tuple(round(each, 4) for each in cpu.peaks),
@@ -119,50 +119,60 @@ def encode_history(node: NodeOvercommit) -> bytes:
 
 def restore_history(node: NodeOvercommit, value: bytes) -> None:
     """Go on with what `encode_history` returned; msgspec.DecodeError."""
-    known, cpu, memory = _decode_history(value), node.cpu, node.memory
-    cpu.steps, cpu.lent_days, cpu.share, cpu.variance = known.steps, known.lent_days, known.share, known.variance
-    cpu.margin, cpu.busiest, cpu.beyond, cpu.leaving = known.margin, known.busiest, known.beyond, known.leaving
-    cpu.usual_busy, memory.margin = known.usual_busy, known.memory_margin
-    cpu.hours = [Hour(busy, steps) for busy, steps in known.hours[:HOURS]]
-    cpu.peaks = list(known.peaks)
-    cpu.levels.tasks = {each.key: Level(each.used, each.busy) for each in known.tasks}
-    cpu.levels.relatives = OrderedDict((each.name, Level(each.used, each.busy)) for each in known.relatives)
-    node.highs = {each.key: each.high for each in known.tasks}
-    memory.tasks = {each.key: Growth(*each.memory) for each in known.tasks}
-    memory.ended.extend(Peak(*each) for each in known.ended)
-    memory.relatives = OrderedDict((each.name, High(*each.memory)) for each in known.relatives if each.memory[1])
+    history, cpu, memory = _decode_history(value), node.cpu, node.memory
+    cpu.steps, cpu.borrowed_days, cpu.share, cpu.variance = (
+        history.steps,
+        history.lent_days,
+        history.share,
+        history.variance,
+    )
+    cpu.margin, cpu.busiest, cpu.excess_cores, cpu.departure_rate = (
+        history.margin,
+        history.busiest,
+        history.beyond,
+        history.leaving,
+    )
+    cpu.usual_busy, memory.margin = history.usual_busy, history.memory_margin
+    cpu.hours = [HourlyLoad(busy, steps) for busy, steps in history.hours[:HOURS]]
+    cpu.peaks = list(history.peaks)
+    cpu.levels.tasks = {each.key: Level(each.used, each.busy) for each in history.tasks}
+    cpu.levels.relatives = OrderedDict((each.name, Level(each.used, each.busy)) for each in history.relatives)
+    node.peak_cores = {each.key: each.high for each in history.tasks}
+    memory.tasks = {each.key: Growth(*each.memory) for each in history.tasks}
+    memory.ended.extend(Peak(*each) for each in history.ended)
+    memory.relatives = OrderedDict((each.name, GroupPeak(*each.memory)) for each in history.relatives if each.memory[1])
 
 
 def _growth(growth: Growth) -> tuple[float, float, int]:
     return growth.peak, growth.before, growth.steps
 
 
-def _high(high: High) -> tuple[float, int]:
+def _high(high: GroupPeak) -> tuple[float, int]:
     return high.peak, high.steps
 
 
 def encode_digest(node: NodeOvercommit) -> bytes | None:
     """Return the digest for other nodes, with as many relatives as have room, the newest first; None while no task here
     has worked."""
-    day, levels, memory = node.cpu.day(), node.cpu.levels.relatives, node.memory.relatives
+    day, levels, memory = node.cpu.daily_profile(), node.cpu.levels.relatives, node.memory.relatives
     hours = tuple(round(busy * 1000) for busy in day.hours)
     if not any(hours):
         return None
-    told = [
+    relatives = [
         Relative(
             name,
             round(level.mean * node.cpu.usual_busy * 1000),
             round(memory[name].peak / _MIB) if name in memory else 0,
         )
         for name, level in reversed(levels.items())
-        if level.busy >= TOLD_STEPS_MIN
+        if level.busy >= DIGEST_STEPS_MIN
     ]
     digest = Digest(
         round(day.share * 1000),
         hours,
         round(day.variance * 1000),
         round(day.worst * 1000),
-        tuple(told[:RELATIVES_TOLD_MAX]),
+        tuple(relatives[:DIGEST_RELATIVES_MAX]),
     )
     return _encode(digest)
 
@@ -180,38 +190,40 @@ def decode_digest(value: bytes) -> Digest:
     return digest
 
 
-class Elsewhere:
+class PeerProfiles:
     """The newest days of other nodes, for a bounded number of nodes."""
 
     def __init__(self) -> None:
-        self._days: deque[Day] = deque(maxlen=DAYS_KEPT)
+        self._profiles: deque[DailyProfile] = deque(maxlen=PROFILES_MAX)
 
-    def hear(self, node: NodeOvercommit, digest: Digest) -> None:
+    def merge(self, node: NodeOvercommit, digest: Digest) -> None:
         """Have a node take what another says."""
-        node.cpu.levels.hear({each.name: each.cpu_milli / 1000 for each in digest.relatives})
-        node.memory.hear({each.name: each.memory_mib * _MIB for each in digest.relatives if each.memory_mib})
-        self._days.append(
-            Day(
+        node.cpu.levels.merge_peer_levels({each.name: each.cpu_milli / 1000 for each in digest.relatives})
+        node.memory.merge_peer_peaks(
+            {each.name: each.memory_mib * _MIB for each in digest.relatives if each.memory_mib}
+        )
+        self._profiles.append(
+            DailyProfile(
                 digest.share / 1000,
                 tuple(busy / 1000 for busy in digest.hours),
                 digest.variance / 1000,
                 digest.worst / 1000,
             )
         )
-        self.lend(node)
+        self.seed(node)
 
-    def lend(self, node: NodeOvercommit) -> None:
+    def seed(self, node: NodeOvercommit) -> None:
         """Have a node that knows nothing yet begin with others' mean day."""
-        if self._days and not node.cpu.steps:
-            node.cpu.begin_with(mean_day(self._days))
+        if self._profiles and not node.cpu.steps:
+            node.cpu.initialize_from(mean_profile(self._profiles))
 
 
-def mean_day(days: Iterable[Day]) -> Day:
+def mean_profile(days: Iterable[DailyProfile]) -> DailyProfile:
     """Return the mean of several nodes' days, and the worst of their worst."""
-    known = list(days)
-    return Day(
-        fmean(day.share for day in known),
-        tuple(map(fmean, zip(*(day.hours for day in known), strict=True))),
-        fmean(day.variance for day in known),
-        max(day.worst for day in known),
+    profiles = list(days)
+    return DailyProfile(
+        fmean(day.share for day in profiles),
+        tuple(map(fmean, zip(*(day.hours for day in profiles), strict=True))),
+        fmean(day.variance for day in profiles),
+        max(day.worst for day in profiles),
     )

@@ -21,12 +21,12 @@ from scheduler.model.job import JobSpec
 from scheduler.model.report import Outlook
 from scheduler.model.resources import Resources
 from scheduler.overcommit.cpu_peak import Load, PeakEstimator, Sample
-from scheduler.overcommit.memory_peak import CHANCE, HIGH_FADE, MemoryEstimator
+from scheduler.overcommit.memory_peak import PEAK_DECAY, SAFETY_SIGMAS, MemoryEstimator
 from scheduler.overcommit.relatives import Relatives, relatives_of
 
 
 @dataclass(frozen=True, slots=True)
-class Permission:
+class OvercommitPolicy:
     """What an operator permits, per 1000 allocatable. A ratio of None is learnt, within its bound."""
 
     cpu_permille: int | None = 1000
@@ -45,14 +45,14 @@ class Claim(NamedTuple):
     guaranteed: bool = False
 
     @property
-    def most_bytes(self) -> int:
+    def max_bytes(self) -> int:
         """What it can take at all."""
         return self.memory_limit_bytes or self.request.memory_bytes
 
     @property
-    def surely_bytes(self) -> int:
+    def entitled_bytes(self) -> int:
         """What it may take without doing wrong."""
-        return min(self.request.memory_bytes, self.most_bytes)
+        return min(self.request.memory_bytes, self.max_bytes)
 
 
 class Use(NamedTuple):
@@ -66,45 +66,45 @@ def claim_of(owner: str, spec: JobSpec) -> Claim:
     return Claim(spec.request, spec.limit.memory_bytes, relatives_of(owner, spec), spec.limits.guaranteed)
 
 
-class _Counted(NamedTuple):
+class _Prediction(NamedTuple):
     """What is expected of one task, or of all together: first as in Load; `own_milli`: CPU that is guaranteed."""
 
     level: float = 0.0
     squares: float = 0.0
     requested: float = 0.0
-    own_milli: int = 0
+    guaranteed_milli: int = 0
     memory_bytes: float = 0.0
-    memory_square: float = 0.0
-    surely_bytes: int = 0
+    memory_variance: float = 0.0
+    entitled_bytes: int = 0
 
-    def with_(self, other: _Counted) -> _Counted:
-        return _Counted(*map(add, self, other))
+    def plus(self, other: _Prediction) -> _Prediction:
+        return _Prediction(*map(add, self, other))
 
-    def without(self, other: _Counted) -> _Counted:
+    def minus(self, other: _Prediction) -> _Prediction:
         """Return it without a part; rounded, a difference may come to lie below 0."""
-        return _Counted(*(max(0, each) for each in map(sub, self, other)))
+        return _Prediction(*(max(0, each) for each in map(sub, self, other)))
 
 
 class NodeOvercommit:
     """For one node. `swap_bytes`: how much memory can be swapped out there."""
 
-    def __init__(self, permission: Permission) -> None:
-        self.permission = permission
-        self.cpu = PeakEstimator(permission.risk)
+    def __init__(self, policy: OvercommitPolicy) -> None:
+        self.policy = policy
+        self.cpu = PeakEstimator(policy.risk)
         self.memory = MemoryEstimator()
-        self.highs: dict[Hashable, float] = {}
+        self.peak_cores: dict[Hashable, float] = {}
         """The most cores that each task used in a step of the last weeks."""
         self.swap_bytes = 0
         self.halted = False
         """Whether nothing more is to be promised for now, as something is short."""
         self._claims: dict[Hashable, Claim] = {}
-        self._parts: dict[Hashable, _Counted] = {}
-        self._counted = _Counted()
+        self._parts: dict[Hashable, _Prediction] = {}
+        self._total = _Prediction()
 
     @property
-    def learns(self) -> bool:
+    def is_learning(self) -> bool:
         """Whether anything permitted here is learnt."""
-        return self.permission.cpu_permille is None or self.permission.memory_permille is None
+        return self.policy.cpu_permille is None or self.policy.memory_permille is None
 
     # --- what runs here
 
@@ -112,8 +112,8 @@ class NodeOvercommit:
         """A task comes, or asks for something else from now on."""
         self.release(key)
         self._claims[key] = claim
-        self._parts[key] = self._expected(key, claim)
-        self._counted = self._counted.with_(self._parts[key])
+        self._parts[key] = self._predict(key, claim)
+        self._total = self._total.plus(self._parts[key])
 
     def change(self, key: Hashable, request: Resources, claim: Claim | None = None) -> None:
         """A task asks for another amount; with `claim`, it has other limits too."""
@@ -121,45 +121,49 @@ class NodeOvercommit:
 
     def release(self, key: Hashable) -> None:
         if self._claims.pop(key, None) is not None:
-            self._counted = self._counted.without(self._parts.pop(key))
+            self._total = self._total.minus(self._parts.pop(key))
 
-    def asked_milli(self, key: Hashable) -> int:
+    def requested_milli(self, key: Hashable) -> int:
         """Return the CPU that a task asked for; 0 for one that is gone."""
         claim = self._claims.get(key)
         return claim.request.cpu_milli if claim is not None else 0
 
-    def learn(self, moment: int, uses: Mapping[Any, Use], allocatable: Resources, over: float | None = None) -> None:
+    def learn(
+        self, step_number: int, uses: Mapping[Any, Use], allocatable: Resources, overload_fraction: float | None = None
+    ) -> None:
         """Take what the tasks used in a step; see PeakEstimator.learn."""
         seen = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
         samples = [
-            Sample(key, claim.relatives, asked, min(asked, use.cores))
+            Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores))
             for key, claim, use in seen
-            if not claim.guaranteed and (asked := claim.request.cpu_milli / 1000)
+            if not claim.guaranteed and (requested_cores := claim.request.cpu_milli / 1000)
         ]
-        self.cpu.learn(moment, samples, (allocatable.cpu_milli - self._counted.own_milli) / 1000, over)
-        self.highs = {key: max(use.cores, self.highs.get(key, 0.0) * HIGH_FADE) for key, _, use in seen}
+        self.cpu.learn(
+            step_number, samples, (allocatable.cpu_milli - self._total.guaranteed_milli) / 1000, overload_fraction
+        )
+        self.peak_cores = {key: max(use.cores, self.peak_cores.get(key, 0.0) * PEAK_DECAY) for key, _, use in seen}
         taken = sum(use.memory_bytes for _, _, use in seen)
         self.memory.learn(
             [(key, claim.relatives, use.memory_bytes, claim.request.memory_bytes) for key, claim, use in seen],
-            over=taken > allocatable.memory_bytes,
+            overloaded=taken > allocatable.memory_bytes,
         )
-        self._count_anew()
+        self._recompute()
 
     # --- what may be promised
 
     def peak(self) -> Resources:
         """Return what all tasks here will want together at worst."""
-        shared = self.cpu.peak_of(Load(*self._counted[:3]))
-        memory = self._counted.memory_bytes + CHANCE * sqrt(self._counted.memory_square)
-        return Resources(self._counted.own_milli + round(shared * 1000), round(memory))
+        shared = self.cpu.peak_of(Load(*self._total[:3]))
+        memory = self._total.memory_bytes + SAFETY_SIGMAS * sqrt(self._total.memory_variance)
+        return Resources(self._total.guaranteed_milli + round(shared * 1000), round(memory))
 
     def outlook(self, pressure: tuple[int, ...] = ()) -> Outlook:
-        sure = min(1000, round(self.cpu.days_known * 1000))
-        learns = self.permission.cpu_permille is None, self.permission.memory_permille is None
-        return Outlook(self.peak(), sure, *learns, pressure)
+        confidence = min(1000, round(self.cpu.days_known * 1000))
+        is_learning = self.policy.cpu_permille is None, self.policy.memory_permille is None
+        return Outlook(self.peak(), confidence, *is_learning, pressure)
 
     def permitted(self, allocatable: Resources, committed: Resources) -> Resources:
-        peak = self.peak() if self.learns else Resources()
+        peak = self.peak() if self.is_learning else Resources()
         return Resources(
             self._permitted_cpu(allocatable.cpu_milli, committed.cpu_milli, peak.cpu_milli),
             self._permitted_memory(allocatable.memory_bytes, committed.memory_bytes, peak.memory_bytes),
@@ -168,56 +172,58 @@ class NodeOvercommit:
 
     def permille(self, allocatable: Resources, committed: Resources) -> tuple[int, int]:
         """Return the same as ratios for CPU and memory, as reports carry it."""
-        permission, permitted = self.permission, self.permitted(allocatable, committed)
-        cpu, memory = permission.cpu_permille, permission.memory_permille
+        policy, permitted = self.policy, self.permitted(allocatable, committed)
+        cpu, memory = policy.cpu_permille, policy.memory_permille
         if cpu is None:
             cpu = max(1, permitted.cpu_milli * 1000 // max(1, allocatable.cpu_milli))
         if memory is None:
             memory = max(1, permitted.memory_bytes * 1000 // max(1, allocatable.memory_bytes))
         return cpu, memory
 
-    def frees(self, amount: Resources, committed: Resources) -> Resources:
+    def freed_by(self, amount: Resources, committed: Resources) -> Resources:
         """Return how much more may be promised once tasks that asked for `amount` are gone."""
-        if not self.learns:
+        if not self.is_learning:
             return amount
-        peak, permission = self.peak(), self.permission
+        peak, policy = self.peak(), self.policy
         cpu, memory = amount.cpu_milli, amount.memory_bytes
-        if permission.cpu_permille is None and committed.cpu_milli > 0:
+        if policy.cpu_permille is None and committed.cpu_milli > 0:
             cpu = cpu * min(peak.cpu_milli, committed.cpu_milli) // committed.cpu_milli
-        if permission.memory_permille is None and committed.memory_bytes > 0:
+        if policy.memory_permille is None and committed.memory_bytes > 0:
             memory = memory * min(peak.memory_bytes, committed.memory_bytes) // committed.memory_bytes
         return Resources(cpu, memory, amount.extra)
 
     # --- inside
 
     def _permitted_cpu(self, allocatable: int, committed: int, peak: int) -> int:
-        permille = self.permission.cpu_permille
+        permille = self.policy.cpu_permille
         if permille is not None:
             return allocatable * permille // 1000
         if self.halted:
             return committed
-        return min(committed + allocatable - peak, allocatable * self.permission.cpu_permille_max // 1000)
+        return min(committed + allocatable - peak, allocatable * self.policy.cpu_permille_max // 1000)
 
     def _permitted_memory(self, allocatable: int, committed: int, peak: int) -> int:
-        permille = self.permission.memory_permille
+        permille = self.policy.memory_permille
         if permille is not None:
             return allocatable * permille // 1000
         if self.halted:
             return committed
-        caught = allocatable + self.swap_bytes - self._counted.surely_bytes
-        accepted = allocatable * self.permission.memory_permille_max // 1000 - committed
-        return committed + min(allocatable - peak, max(caught, accepted))
+        absorbable = allocatable + self.swap_bytes - self._total.entitled_bytes
+        accepted = allocatable * self.policy.memory_permille_max // 1000 - committed
+        return committed + min(allocatable - peak, max(absorbable, accepted))
 
-    def _expected(self, key: Hashable, claim: Claim) -> _Counted:
-        cpu_milli, memory_bytes, most_bytes = claim.request.cpu_milli, claim.request.memory_bytes, claim.most_bytes
+    def _predict(self, key: Hashable, claim: Claim) -> _Prediction:
+        cpu_milli, memory_bytes, max_bytes = claim.request.cpu_milli, claim.request.memory_bytes, claim.max_bytes
         if claim.guaranteed:
-            return _Counted(own_milli=cpu_milli, memory_bytes=memory_bytes, surely_bytes=claim.surely_bytes)
+            return _Prediction(
+                guaranteed_milli=cpu_milli, memory_bytes=memory_bytes, entitled_bytes=claim.entitled_bytes
+            )
         load = self.cpu.load(key, claim.relatives, cpu_milli / 1000)
-        if not most_bytes:
-            return _Counted(*load)
-        memory = self.memory.expected(key, claim.relatives, memory_bytes, most_bytes)
-        return _Counted(*load, 0, memory.peak, memory.square, claim.surely_bytes)
+        if not max_bytes:
+            return _Prediction(*load)
+        memory = self.memory.predict(key, claim.relatives, memory_bytes, max_bytes)
+        return _Prediction(*load, 0, memory.peak, memory.variance, claim.entitled_bytes)
 
-    def _count_anew(self) -> None:
-        self._parts = {key: self._expected(key, claim) for key, claim in self._claims.items()}
-        self._counted = _Counted(*map(sum, zip(*self._parts.values(), strict=True)))
+    def _recompute(self) -> None:
+        self._parts = {key: self._predict(key, claim) for key, claim in self._claims.items()}
+        self._total = _Prediction(*map(sum, zip(*self._parts.values(), strict=True)))

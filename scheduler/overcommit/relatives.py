@@ -18,8 +18,8 @@ from scheduler.model.site import APPLICATION_VARIABLE
 Relatives = tuple[int, ...]
 """What a task's relatives go by, the nearest first."""
 RELATIVES_MAX = 512
-HEARD_MAX = 2048
-FADE = 1 - 1 / 288
+PEER_RELATIVES_MAX = 2048
+DECAY = 1 - 1 / 288
 """How much more a step counts than the one before: after a day a third of its weight is left."""
 PRIOR_STEPS = 24.0
 """So many steps of its relatives a new task's own past has to outweigh."""
@@ -30,10 +30,10 @@ def relatives_of(owner: str, spec: JobSpec) -> Relatives:
     """Return the keys of a task's relatives: numbers, because nodes exchange them and users' names are private."""
     application = dict(spec.env).get(APPLICATION_VARIABLE, "")
     program = application or spec.image.rpartition("/")[2].partition(":")[0] or "".join(spec.argv[:1])
-    return number_of(f"{owner}/{spec.name}"), number_of(f"{application and 'site'}:{program}")
+    return hash_key(f"{owner}/{spec.name}"), hash_key(f"{application and 'site'}:{program}")
 
 
-def number_of(text: str) -> int:
+def hash_key(text: str) -> int:
     return int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=4).digest(), "big")
 
 
@@ -46,7 +46,7 @@ class Level:
         self.used, self.busy = used, busy
 
     def add(self, used: float, busy: float) -> None:
-        self.used, self.busy = self.used * FADE + used, self.busy * FADE + busy
+        self.used, self.busy = self.used * DECAY + used, self.busy * DECAY + busy
 
     @property
     def mean(self) -> float:
@@ -64,20 +64,20 @@ class Levels:
     def __init__(self) -> None:
         self.tasks: dict[Hashable, Level] = {}
         self.relatives: OrderedDict[int, Level] = OrderedDict()
-        self.heard: OrderedDict[int, float] = OrderedDict()
+        self.peer_levels: OrderedDict[int, float] = OrderedDict()
         """What other nodes say: what is used on the mean of a day."""
 
     def level(self, task: Hashable, relatives: Relatives, used: float, busy: float = 1.0) -> float:
         """Return a task's level. An unknown task's is estimated from its present use and how busy all tasks are."""
         usual = used / busy
         for name in reversed(relatives):
-            if name in self.heard:
-                usual = self.heard[name] / busy
-            known = self.relatives.get(name)
-            if known is not None:
-                usual = known.towards(usual)
-        own = self.tasks.get(task)
-        return usual if own is None else own.towards(usual)
+            if name in self.peer_levels:
+                usual = self.peer_levels[name] / busy
+            group = self.relatives.get(name)
+            if group is not None:
+                usual = group.towards(usual)
+        task_level = self.tasks.get(task)
+        return usual if task_level is None else task_level.towards(usual)
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float]], busy: float) -> None:
         """Take what each live task used in a step; others are forgotten, but not as relatives."""
@@ -89,19 +89,19 @@ class Levels:
                 sums.setdefault(name, []).append(amount)
         self.tasks = live
         for name, amounts in sums.items():
-            known = self.relatives.get(name) or Level()
-            known.add(sum(amounts), busy * len(amounts))
-            remember(self.relatives, name, known, RELATIVES_MAX)
+            group = self.relatives.get(name) or Level()
+            group.add(sum(amounts), busy * len(amounts))
+            lru_put(self.relatives, name, group, RELATIVES_MAX)
 
-    def hear(self, told: Mapping[int, float]) -> None:
+    def merge_peer_levels(self, levels: Mapping[int, float]) -> None:
         """Believe what another node says of relatives."""
-        for name, level in told.items():
-            remember(self.heard, name, level, HEARD_MAX)
+        for name, level in levels.items():
+            lru_put(self.peer_levels, name, level, PEER_RELATIVES_MAX)
 
 
-def remember(table: OrderedDict[int, T], name: int, value: T, most: int) -> None:
+def lru_put(table: OrderedDict[int, T], name: int, value: T, size_max: int) -> None:
     """Keep a value as the newest; of too many the oldest goes."""
     table[name] = value
     table.move_to_end(name)
-    if len(table) > most:
+    if len(table) > size_max:
         table.popitem(last=False)

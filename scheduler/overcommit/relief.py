@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
-ALL = 1000
+OOM_SCORE_MAX = 1000
 """The kernel adds this score, in thousandths of all memory, to a process's size, and kills the one with the highest
 sum.
 """
-OVER_HOST = 10
+TASK_SCORE_BIAS = 10
 """How much earlier a task is killed than a program of the host of the same size."""
 
 
-class Burden(NamedTuple):
+class EvictionCandidate(NamedTuple):
     """A task as its node sees it. `excess_bytes`: how far it is above what it asked for; `lost_core_s`: the work that
     it would have to do again; `movable`: whether it may begin anew elsewhere without having done wrong."""
 
@@ -29,21 +29,21 @@ class Burden(NamedTuple):
     movable: bool = True
 
 
-def choose_victim(burdens: Iterable[Burden]) -> Burden | None:
+def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate | None:
     """Return the task that has to leave, if any may."""
-    known = list(burdens)
-    greediest = max(known, key=lambda each: each.excess_bytes, default=None)
+    tasks = list(candidates)
+    greediest = max(tasks, key=lambda each: each.excess_bytes, default=None)
     if greediest is None or greediest.excess_bytes > 0:
         return greediest
-    return min((each for each in known if each.movable), key=lambda each: (each.tier, each.lost_core_s), default=None)
+    return min((each for each in tasks if each.movable), key=lambda each: (each.tier, each.lost_core_s), default=None)
 
 
-def kernel_score(request_bytes: int, offered_bytes: int, *, keeps: bool) -> int:
+def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:
     """Return what the kernel is to add for each process of a task (oom_score_adj), of a node that offers so much.
 
     All but what it asked for: so the kernel compares how far tasks are above their requests. `keeps`: it can't be above
     its own. Then it gets nearly nothing, and goes after all the others, in however many processes these have what they
     took: what both asked for fits the node together. Never less than 0, which not every agent may set.
     """
-    rest = ALL - ALL * request_bytes // max(1, offered_bytes)
-    return max(0, min(rest, OVER_HOST)) if keeps else max(0, min(rest + OVER_HOST, ALL))
+    rest = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
+    return max(0, min(rest, TASK_SCORE_BIAS)) if within_request else max(0, min(rest + TASK_SCORE_BIAS, OOM_SCORE_MAX))

@@ -26,16 +26,16 @@ _PLAIN = Placement()
 
 
 @lru_cache(maxsize=4096)
-def tag(word: str) -> str:
+def tag(selector: str) -> str:
     """Return a word's tag: six letters."""
-    bits = int.from_bytes(blake2b(word.encode(), digest_size=4).digest(), "big")
+    bits = int.from_bytes(blake2b(selector.encode(), digest_size=4).digest(), "big")
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(0, 30, 5))
 
 
 def selectors_of(job: int, spec: JobSpec) -> tuple[str, ...]:
     """Return what a job goes by; none for one that has no id yet."""
-    own = (f"name:{spec.name}", *(f"label:{label}" for label in spec.placement.labels))
-    return (f"id:{job}", *own) if job else own
+    selectors = (f"name:{spec.name}", *(f"label:{label}" for label in spec.placement.labels))
+    return (f"id:{job}", *selectors) if job else selectors
 
 
 def tags(job: int, spec: JobSpec) -> tuple[str, ...]:
@@ -50,24 +50,26 @@ def affinity_constraints(spec: JobSpec, job: int = 0) -> tuple[Constraint, ...]:
 
 
 def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint]:
-    own = frozenset(selectors_of(job, spec))
+    own_selectors = frozenset(selectors_of(job, spec))
     for soft, near, apart in (
         (False, placement.near, placement.apart),
         (True, placement.prefer_near, placement.prefer_apart),
     ):
-        for word in near:
-            yield Constraint(RUNNING_TAGS, Operator.NEAR, (tag(word), word), soft)
-        for word in apart:
-            yield at_most_constraint(0, word, own=word in own, soft=soft)
+        for selector in near:
+            yield Constraint(RUNNING_TAGS, Operator.NEAR, (tag(selector), selector), soft)
+        for selector in apart:
+            yield at_most_constraint(0, selector, counts_self=selector in own_selectors, soft=soft)
     if placement.per_node and job:
-        yield at_most_constraint(placement.per_node - 1, f"id:{job}", own=True)
+        yield at_most_constraint(placement.per_node - 1, f"id:{job}", counts_self=True)
 
 
-def at_most_constraint(count: int, word: str, *, own: bool, soft: bool = False) -> Constraint:
+def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bool = False) -> Constraint:
     """Return the rule that at most so many tasks with a tag may already run on the node. `own`: tasks of this job
     count, too.
     """
-    return Constraint(RUNNING_TAGS, Operator.AT_MOST, (tag(word), word, str(count), *(("own",) if own else ())), soft)
+    return Constraint(
+        RUNNING_TAGS, Operator.AT_MOST, (tag(selector), selector, str(count), *(("own",) if counts_self else ())), soft
+    )
 
 
 def counts_itself(rule: Constraint) -> bool:
@@ -77,14 +79,14 @@ def counts_itself(rule: Constraint) -> bool:
 
 def describe_affinity(rule: Constraint) -> str:
     """Write a rule that a node does not obey."""
-    word = rule.values[1]
+    selector = rule.values[1]
     if rule.operator is Operator.NEAR:
-        return f"not running {word}, which the job must be near"
-    most = int(rule.values[2]) + 1
+        return f"not running {selector}, which the job must be near"
+    maximum = int(rule.values[2]) + 1
     return (
-        f"at the limit of {most} of the job's tasks per node"
+        f"at the limit of {maximum} of the job's tasks per node"
         if counts_itself(rule)
-        else f"running {word}, which the job must avoid"
+        else f"running {selector}, which the job must avoid"
     )
 
 
@@ -112,8 +114,8 @@ class RunningTags:
     def for_report(self) -> str:
         """Return what a report has room for: jobs with a `placement` first, then those that came last."""
         named = list(self._named)[-TAGS_MAX:]
-        room = TAGS_MAX - len(named)
-        plain = list(self._plain)[-room:] if room else []
+        remaining = TAGS_MAX - len(named)
+        plain = list(self._plain)[-remaining:] if remaining else []
         return format_tags({each: self._named[each] + self._plain[each] for each in (*named, *plain)})
 
 
@@ -121,15 +123,15 @@ def format_tags(counts: Mapping[str, int]) -> str:
     return f",{','.join(f'{each}:{count}' for each, count in counts.items())}," if counts else ""
 
 
-def merge_tags(told: str, more: Mapping[str, int]) -> str:
+def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
     """Return what a node told and what is on its way there."""
-    if not more:
-        return told
+    if not in_flight:
+        return reported
     counts: Counter[str] = Counter()
-    for each in filter(None, told.split(",")):
+    for each in filter(None, reported.split(",")):
         name, _, count = each.partition(":")
         counts[name] += int(count) if count.isdecimal() else 0
-    counts.update(more)
+    counts.update(in_flight)
     return format_tags(counts)
 
 
@@ -141,11 +143,11 @@ def is_satisfied(rule: Constraint, runs: str, more: int = 0) -> bool:
     return count + (more if counts_itself(rule) else 0) <= int(rule.values[2])
 
 
-def tag_count(runs: str, each: str) -> int:
-    at = runs.find(f",{each}:")
+def tag_count(runs: str, wanted_tag: str) -> int:
+    at = runs.find(f",{wanted_tag}:")
     if at < 0:
         return 0
-    count = runs[at + len(each) + 2 : runs.find(",", at + 1)]
+    count = runs[at + len(wanted_tag) + 2 : runs.find(",", at + 1)]
     return int(count) if count.isdecimal() else 0
 
 

@@ -13,7 +13,7 @@ import msgspec
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.affinity import RUNNING_TAGS, counts_itself, is_satisfied
-from scheduler.placement.engine import NONE, PlacementEngine
+from scheduler.placement.engine import NO_NODES, PlacementEngine
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 
@@ -26,7 +26,7 @@ class ExcludedNodes:
         nodes: Mapping[str, Node],
         request: Resources,
         rules: tuple[Constraint, ...],
-        avoid: Container[str] = NONE,
+        avoid: Container[str] = NO_NODES,
         placed: Mapping[str, int] | None = None,
     ) -> None:
         self._nodes = nodes
@@ -55,7 +55,7 @@ def static_constraints(constraints: tuple[Constraint, ...]) -> tuple[Constraint,
 
 
 def place_with_affinity(
-    finder: PlacementEngine,
+    engine: PlacementEngine,
     nodes: Mapping[str, Node],
     request: Resources,
     constraints: tuple[Constraint, ...],
@@ -64,23 +64,23 @@ def place_with_affinity(
     images: tuple[bytes, ...],
 ) -> dict[str, int]:
     """Choose nodes for up to `count` equal tasks, as Finder.place does, under all kinds of rules."""
-    firm = static_constraints(constraints)
+    static = static_constraints(constraints)
     rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
-    wishes = [_firm(each) for each in constraints if each.soft]
-    places: dict[str, int] = {}
+    preferences = [_as_mandatory(each) for each in constraints if each.soft]
+    placements: dict[str, int] = {}
     while True:
         # Where an earlier round placed, nothing fits any more, or no more is allowed.
-        avoid = frozenset(places)
-        placed = _under(finder, nodes, request, (firm, (*rules, *wishes)), count, seed, images, avoid)
-        places |= placed
+        avoid = frozenset(placements)
+        placed = _place_with_rules(engine, nodes, request, (static, (*rules, *preferences)), count, seed, images, avoid)
+        placements |= placed
         count -= sum(placed.values())
-        if not wishes or count <= 0:
-            return places
-        wishes.pop()
+        if not preferences or count <= 0:
+            return placements
+        preferences.pop()
 
 
-def _under(
-    finder: PlacementEngine,
+def _place_with_rules(
+    engine: PlacementEngine,
     nodes: Mapping[str, Node],
     request: Resources,
     constraints: tuple[tuple[Constraint, ...], tuple[Constraint, ...]],
@@ -90,20 +90,20 @@ def _under(
     avoid: Container[str],
 ) -> dict[str, int]:
     """Where tasks count against a rule themselves, each node gets one in a round, and rounds follow while one can."""
-    firm, rules = constraints
+    static, rules = constraints
     if not any(counts_itself(each) for each in rules):
-        return finder.place(request, firm, count, seed, images, avoid=ExcludedNodes(nodes, request, rules, avoid))
-    places: dict[str, int] = {}
+        return engine.place(request, static, count, seed, images, avoid=ExcludedNodes(nodes, request, rules, avoid))
+    placements: dict[str, int] = {}
     while count > 0:
-        unfit = ExcludedNodes(nodes, request, rules, avoid, places)
-        placed = finder.place(request, firm, count, seed, images, per_node=1, avoid=unfit)
+        excluded = ExcludedNodes(nodes, request, rules, avoid, placements)
+        placed = engine.place(request, static, count, seed, images, per_node=1, avoid=excluded)
         if not placed:
             break
         for name in placed:
-            places[name] = places.get(name, 0) + 1
+            placements[name] = placements.get(name, 0) + 1
         count -= len(placed)
-    return places
+    return placements
 
 
-def _firm(constraint: Constraint) -> Constraint:
+def _as_mandatory(constraint: Constraint) -> Constraint:
     return msgspec.structs.replace(constraint, soft=False)

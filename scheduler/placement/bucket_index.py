@@ -23,7 +23,7 @@ FRACTION_BITS = 48
 SLOTS_MAX = 1 << SLOT_BITS
 LEVEL_SHIFT = SLOT_BITS + RING_BITS
 SLOT_MASK, RING_MASK, LOW_MASK = SLOTS_MAX - 1, (1 << RING_BITS) - 1, (1 << LEVEL_SHIFT) - 1
-NOTHING = 1 << 256
+NO_RANK = 1 << 256
 
 Scan = Callable[[Sequence[int], int, int], int]
 """Finds, from an index of these places on and up to a last place, the index of the first whose slot fits; or -1."""
@@ -43,7 +43,7 @@ def bucket_min(bucket: int) -> int:
 
 
 BUCKETS = bucket_of(1 << 62) + 1
-LEAST = tuple(bucket_min(bucket) for bucket in range(BUCKETS))
+BUCKET_MINIMUMS = tuple(bucket_min(bucket) for bucket in range(BUCKETS))
 
 
 def rank_of(level: int, ring: int, slot: int, seed: int) -> int:
@@ -56,35 +56,35 @@ class BucketIndex:
     2**FRACTION_BITS; None where levels don't grow with what is free.
     """
 
-    __slots__ = ("_buckets", "_filled", "_floors", "places")
+    __slots__ = ("_buckets", "_filled", "_floors", "entries")
 
     def __init__(self, growth: int | None) -> None:
         self._buckets: list[list[int]] = [[] for _ in range(BUCKETS)]
         self._filled = 0
-        self._floors = None if growth is None else [least * growth for least in LEAST]
-        self.places: dict[int, tuple[int, int]] = {}
+        self._floors = None if growth is None else [minimum * growth for minimum in BUCKET_MINIMUMS]
+        self.entries: dict[int, tuple[int, int]] = {}
 
     def put(self, slot: int, amount: int, level: int, ring: int) -> None:
         """File a slot, or file it anew."""
-        bucket, place = bucket_of(amount), (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
-        old = self.places.get(slot)
+        bucket, entry = bucket_of(amount), (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
+        old = self.entries.get(slot)
         if old is not None:
-            if old == (bucket, place):
+            if old == (bucket, entry):
                 return
-            self._take(*old)
-        self.places[slot] = (bucket, place)
-        insort(self._buckets[bucket], place)
+            self._remove_entry(*old)
+        self.entries[slot] = (bucket, entry)
+        insort(self._buckets[bucket], entry)
         self._filled |= 1 << bucket
 
     def drop(self, slot: int) -> None:
-        old = self.places.pop(slot, None)
+        old = self.entries.pop(slot, None)
         if old is not None:
-            self._take(*old)
+            self._remove_entry(*old)
 
-    def _take(self, bucket: int, place: int) -> None:
-        places = self._buckets[bucket]
-        del places[bisect_left(places, place)]
-        if not places:
+    def _remove_entry(self, bucket: int, entry: int) -> None:
+        entries = self._buckets[bucket]
+        del entries[bisect_left(entries, entry)]
+        if not entries:
             self._filled &= ~(1 << bucket)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan) -> int:
@@ -92,10 +92,10 @@ class BucketIndex:
 
         `rest`: the level, in the same fractions, of what else is asked for; `bonus`: the most that a level was lowered.
         """
-        best = NOTHING
+        best = NO_RANK
         lowest = bucket_of(amount)
         filled, floors, buckets = self._filled >> lowest, self._floors, self._buckets
-        floor = -NOTHING
+        floor = -NO_RANK
         while filled:
             # Written out, not over _opened(): this is where most of a decision's time goes.
             bit = filled & -filled
@@ -105,23 +105,23 @@ class BucketIndex:
                 floor = (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
                 if floor > best:
                     break
-            places = buckets[bucket]
-            if places[-1] >= floor and places[0] >> LEVEL_SHIFT <= best >> LEVEL_SHIFT:
-                best = min(best, _first_on(places, floor, seed, scan, best))
-        return best & SLOT_MASK if best != NOTHING else -1
+            entries = buckets[bucket]
+            if entries[-1] >= floor and entries[0] >> LEVEL_SHIFT <= best >> LEVEL_SHIFT:
+                best = min(best, _best_in_bucket(entries, floor, seed, scan, best))
+        return best & SLOT_MASK if best != NO_RANK else -1
 
-    def firsts(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, count: int) -> list[int]:
+    def best_per_bucket(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, count: int) -> list[int]:
         """Return the best that fits of each of the first `count` buckets that have one."""
         slots: list[int] = []
-        for bucket, floor in self._opened(amount, rest, bonus):
-            best = _first_on(bucket, floor, seed, scan, NOTHING)
-            if best != NOTHING:
+        for bucket, floor in self._candidate_buckets(amount, rest, bonus):
+            best = _best_in_bucket(bucket, floor, seed, scan, NO_RANK)
+            if best != NO_RANK:
                 slots.append(best & SLOT_MASK)
                 if len(slots) == count:
                     break
         return slots
 
-    def _opened(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[Sequence[int], int]]:
+    def _candidate_buckets(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[Sequence[int], int]]:
         """Yield the buckets that may have enough, smallest first, and a rank that nothing fitting there is below."""
         lowest = bucket_of(amount)
         filled, floors = self._filled >> lowest, self._floors
@@ -129,23 +129,23 @@ class BucketIndex:
             bit = filled & -filled
             filled ^= bit
             bucket = lowest + bit.bit_length() - 1
-            floor = -NOTHING if floors is None else (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
+            floor = -NO_RANK if floors is None else (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
             yield self._buckets[bucket], floor
 
 
-def _first_on(places: Sequence[int], floor: int, seed: int, scan: Scan, below: int) -> int:
+def _best_in_bucket(entries: Sequence[int], floor: int, seed: int, scan: Scan, below: int) -> int:
     """Return the least rank on one bucket of what fits, if it is below (in level at least); else NOTHING."""
-    place = scan(places, bisect_left(places, floor), below | LOW_MASK)
-    return _drawn(places, place, seed, scan) if place >= 0 else NOTHING
+    index = scan(entries, bisect_left(entries, floor), below | LOW_MASK)
+    return _break_tie(entries, index, seed, scan) if index >= 0 else NO_RANK
 
 
-def _drawn(places: Sequence[int], place: int, seed: int, scan: Scan) -> int:
+def _break_tie(entries: Sequence[int], index: int, seed: int, scan: Scan) -> int:
     """Return the least rank of what fits on the level of the first that does, at `place`."""
-    first = places[place]
+    first = entries[index]
     level = first >> LEVEL_SHIFT
-    if place + 1 < len(places) and places[place + 1] >> LEVEL_SHIFT == level:
-        begin = bisect_left(places, (level << LEVEL_SHIFT) | (seed << SLOT_BITS), place)
-        nearest = scan(places, begin, first | LOW_MASK)
+    if index + 1 < len(entries) and entries[index + 1] >> LEVEL_SHIFT == level:
+        begin = bisect_left(entries, (level << LEVEL_SHIFT) | (seed << SLOT_BITS), index)
+        nearest = scan(entries, begin, first | LOW_MASK)
         if nearest >= 0:
-            first = places[nearest]
+            first = entries[nearest]
     return rank_of(level, (first >> SLOT_BITS) & RING_MASK, first & SLOT_MASK, seed)

@@ -14,13 +14,13 @@ from math import inf
 import msgspec
 from sortedcontainers import SortedList
 
-from scheduler.model.gossip import FurtherLabels, with_labels
+from scheduler.model.gossip import OverflowLabels, with_labels
 from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.timeline import HomeIndex, Timeline
 from scheduler.placement.affinity_search import ExcludedNodes, place_with_affinity, static_constraints
-from scheduler.placement.engine import NONE, PlacementEngine
+from scheduler.placement.engine import NO_NODES, PlacementEngine
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import UNKNOWN, Membership, Node
 from scheduler.placement.reasons import RUNNERS_UP
@@ -42,16 +42,16 @@ class ClusterView:
         self.version = 0
         self.changes = 0
         self.changed: dict[str, None] = {me: None}
-        self._finder = PlacementEngine(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
-        self._living: SortedList[tuple[int, str]] = SortedList([(number, me)])
+        self._engine = PlacementEngine(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
+        self._alive: SortedList[tuple[int, str]] = SortedList([(number, me)])
         self.leader = me
         self._nodes: dict[str, Node] = {me: Node(me, number, Membership.ALIVE)}
         self._homes = HomeIndex()
         self._homes.set(me, number, ())
         self._claims: dict[Hashable, tuple[str, Resources, tuple[str, ...]]] = {}
         self._values: dict[tuple[str, Resources, tuple[Constraint, ...]], tuple[str, ...]] = {}
-        self._possible: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
-        self._possible_shape = -1
+        self._feasible_cache: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
+        self._cache_version = -1
 
     # --- members
 
@@ -92,28 +92,28 @@ class ClusterView:
         """Return the home of a job by its id; None if no node ever heard of has its number."""
         return self._homes.home_of(job_id)
 
-    def living_nodes(self) -> list[str]:
+    def alive_nodes(self) -> list[str]:
         return [node.name for node in self.nodes() if node.alive]
 
     @property
-    def living(self) -> int:
+    def alive_count(self) -> int:
         """How many nodes are alive and can be called, this one included."""
-        return len(self._living)
+        return len(self._alive)
 
     def set_membership(self, name: str, membership: Membership, number: int = 0) -> None:
         """Set what gossip says of a node. For this node itself it is ignored."""
         if name == self.me:
             return
         node = self._nodes.setdefault(name, Node(name))
-        self._living.discard((node.number, name))
+        self._alive.discard((node.number, name))
         node.membership = membership
         if membership is Membership.ALIVE:
             node.number = number
-            self._add_living(node)
-        self._follow_leader()
+            self._add_alive(node)
+        self._update_leader()
         self.capacity_version += 1
         self.version += 1
-        self._see(node)
+        self._on_node_changed(node)
 
     def expect(self, name: str, number: int) -> None:
         """A node was there before this one's restart, and may come back."""
@@ -124,12 +124,12 @@ class ClusterView:
         node = self._nodes.get(name, UNKNOWN)
         return node.alive and (node.report is None or not node.report.clock_off_s)
 
-    def _add_living(self, node: Node) -> None:
+    def _add_alive(self, node: Node) -> None:
         if node.report is None or not node.report.clock_off_s:
-            self._living.add((node.number, node.name))
+            self._alive.add((node.number, node.name))
 
-    def _follow_leader(self) -> None:
-        self.leader = self._living[0][1] if self._living else self.me
+    def _update_leader(self) -> None:
+        self.leader = self._alive[0][1] if self._alive else self.me
 
     def forget(self, name: str) -> None:
         """Drop a node that is not alive and on which nothing is claimed."""
@@ -137,14 +137,14 @@ class ClusterView:
         if node is not None and not node.alive and node.claimed == Resources():
             del self._nodes[name]
             self._homes.remove(name)
-            self._finder.remove_node(name)
+            self._engine.remove_node(name)
             self.changed[name] = None
             self.capacity_version += 1
 
-    def _see(self, node: Node) -> None:
+    def _on_node_changed(self, node: Node) -> None:
         self.changes += 1
         self.changed[node.name] = None
-        self._finder.update_node(node)
+        self._engine.update_node(node)
 
     # --- how full they are
 
@@ -159,38 +159,38 @@ class ClusterView:
         may_lead = old is None or not old.clock_off_s
         moved = node.alive and (node.number, may_lead) != (report.number, not report.clock_off_s)
         if moved:
-            self._living.discard((node.number, node.name))
+            self._alive.discard((node.number, node.name))
         node.set_report(report)
         if moved:
-            self._add_living(node)
-            self._follow_leader()
+            self._add_alive(node)
+            self._update_leader()
         self.version += 1
         if old is None or (old.accepting, old.labels) != (report.accepting, report.labels) or largest != node.largest:
             self.capacity_version += 1
-            self._see(node)
+            self._on_node_changed(node)
         elif number != report.number:
-            self._see(node)
+            self._on_node_changed(node)
         else:
             self.changes += 1
             self.changed[node.name] = None
-            self._finder.update_free(node)
+            self._engine.update_free(node)
         return True
 
-    def update_labels(self, name: str, further: FurtherLabels) -> None:
+    def update_labels(self, name: str, overflow: OverflowLabels) -> None:
         """Believe the labels that a node's report has no room for."""
         node = self._nodes.setdefault(name, Node(name))
-        node.further_labels = further
+        node.overflow_labels = overflow
         # Timelines of another boot say nothing about this report, as the node's number may have changed.
-        if node.report is not None and (report := with_labels(node.report, further)) is not node.report:
+        if node.report is not None and (report := with_labels(node.report, overflow)) is not node.report:
             node.set_report(report)
             self.capacity_version += 1
             self.version += 1
-            self._see(node)
+            self._on_node_changed(node)
 
     def update_images(self, name: str, held: frozenset[bytes]) -> None:
         node = self._nodes.setdefault(name, Node(name))
         node.images = held
-        self._finder.update_node(node)
+        self._engine.update_node(node)
 
     def claim(
         self, key: Hashable, name: str, amount: Resources, end_s: float = inf, tags: tuple[str, ...] = ()
@@ -207,7 +207,7 @@ class ClusterView:
             node = self._nodes[name] = Node(name)
         self._claims[key] = (name, amount, tags)
         if tags:
-            node.coming.update(tags)
+            node.claimed_tags.update(tags)
             node.update_tags()
         node.in_flight[key] = (end_s, amount)
         node.claimed = node.claimed + amount
@@ -215,7 +215,7 @@ class ClusterView:
             node.free = node.free - amount
         self.changes += 1
         self.changed[name] = None
-        self._finder.update_free(node)
+        self._engine.update_free(node)
 
     def reduce_claim(self, key: Hashable, amount: Resources) -> None:
         if key in self._claims:
@@ -229,13 +229,13 @@ class ClusterView:
             del node.in_flight[key]
             node.claimed = node.claimed - amount
             if tags:
-                node.coming = +(node.coming - Counter(tags))
+                node.claimed_tags = +(node.claimed_tags - Counter(tags))
                 node.update_tags()
             node.update_free()
             self.version += 1
             self.changes += 1
             self.changed[name] = None
-            self._finder.update_free(node)
+            self._engine.update_free(node)
 
     def claims(self) -> list[str]:
         return [f"{key} on {name}" for key, (name, *_) in self._claims.items()]
@@ -247,37 +247,37 @@ class ClusterView:
 
         What a node runs is no question here: that may change.
         """
-        self._forget_if_changed()
+        self._invalidate_caches()
         key = (request, constraints)
-        known = self._possible.get(key)
+        known = self._feasible_cache.get(key)
         if known is None:
-            known = self._possible[key] = any(self._able(request, static_constraints(constraints)))
+            known = self._feasible_cache[key] = any(self._feasible_nodes(request, static_constraints(constraints)))
         return known
 
-    def could_take(self, name: str, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
+    def is_feasible_on(self, name: str, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Whether this node could take one such task, were it empty."""
         node = self._nodes.get(name)
-        return node is not None and _could_take(node, request, static_constraints(constraints))
+        return node is not None and _is_feasible_on(node, request, static_constraints(constraints))
 
-    def values(self, label: str, request: Resources, constraints: tuple[Constraint, ...]) -> tuple[str, ...]:
+    def label_values(self, label: str, request: Resources, constraints: tuple[Constraint, ...]) -> tuple[str, ...]:
         """Return a label's values on the usable nodes that could take such a task, were they empty. Remembered, too."""
-        self._forget_if_changed()
+        self._invalidate_caches()
         key = (label, request, constraints)
         known = self._values.get(key)
         if known is None:
-            able = self._able(request, static_constraints(constraints))
-            values = {value for node in able if (value := node.labels.get(label)) is not None}
-            known = self._values[key] = tuple(sorted(values))
+            feasible = self._feasible_nodes(request, static_constraints(constraints))
+            label_values = {value for node in feasible if (value := node.labels.get(label)) is not None}
+            known = self._values[key] = tuple(sorted(label_values))
         return known
 
-    def _able(self, request: Resources, constraints: tuple[Constraint, ...]) -> Iterator[Node]:
-        return (node for node in self._nodes.values() if _could_take(node, request, constraints))
+    def _feasible_nodes(self, request: Resources, constraints: tuple[Constraint, ...]) -> Iterator[Node]:
+        return (node for node in self._nodes.values() if _is_feasible_on(node, request, constraints))
 
-    def _forget_if_changed(self) -> None:
-        full = len(self._possible) > FEASIBLE_MAX or len(self._values) > FEASIBLE_MAX // 10
-        if full or self._possible_shape != self.capacity_version:
-            self._possible, self._values = {}, {}
-            self._possible_shape = self.capacity_version
+    def _invalidate_caches(self) -> None:
+        full = len(self._feasible_cache) > FEASIBLE_MAX or len(self._values) > FEASIBLE_MAX // 10
+        if full or self._cache_version != self.capacity_version:
+            self._feasible_cache, self._values = {}, {}
+            self._cache_version = self.capacity_version
 
     def place(
         self,
@@ -288,7 +288,7 @@ class ClusterView:
         images: tuple[bytes, ...] = (),
         *,
         per_node: int = 0,
-        avoid: Container[str] = NONE,
+        avoid: Container[str] = NO_NODES,
     ) -> dict[str, int]:
         """Choose nodes for up to `count` equal tasks: {node: how many}, the policy's best first, near-equals by `seed`.
 
@@ -297,8 +297,8 @@ class ClusterView:
         node chosen.
         """
         if constraints and any(each.soft or each.operator.depends_on_tasks for each in constraints):
-            return place_with_affinity(self._finder, self._nodes, request, constraints, count, seed, images)
-        return self._finder.place(request, constraints, count, seed, images, per_node=per_node, avoid=avoid)
+            return place_with_affinity(self._engine, self._nodes, request, constraints, count, seed, images)
+        return self._engine.place(request, constraints, count, seed, images, per_node=per_node, avoid=avoid)
 
     def best(
         self,
@@ -308,21 +308,21 @@ class ClusterView:
         images: tuple[bytes, ...] = (),
         *,
         count: int,
-        avoid: Container[str] = NONE,
+        avoid: Container[str] = NO_NODES,
     ) -> list[str]:
         """Return up to `count` nodes that could take one such task, the one that `place` would choose first.
 
         Those that go against a wish come last.
         """
-        firm, names = static_constraints(constraints), list[str]()
+        static, names = static_constraints(constraints), list[str]()
         rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
-        wishes = tuple(msgspec.structs.replace(each, soft=False) for each in constraints if each.soft)
-        if wishes:
-            wished = ExcludedNodes(self._nodes, request, (*rules, *wishes), avoid)
-            names = self._finder.best(request, firm, seed, images, count=count, avoid=wished)
+        preferences = tuple(msgspec.structs.replace(each, soft=False) for each in constraints if each.soft)
+        if preferences:
+            not_preferred = ExcludedNodes(self._nodes, request, (*rules, *preferences), avoid)
+            names = self._engine.best(request, static, seed, images, count=count, avoid=not_preferred)
         if len(names) < count:
-            left = ExcludedNodes(self._nodes, request, rules, avoid) if rules else avoid
-            more = self._finder.best(request, firm, seed, images, count=count + len(names), avoid=left)
+            excluded = ExcludedNodes(self._nodes, request, rules, avoid) if rules else avoid
+            more = self._engine.best(request, static, seed, images, count=count + len(names), avoid=excluded)
             names += [name for name in more if name not in names][: count - len(names)]
         return names
 
@@ -341,13 +341,13 @@ class ClusterView:
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
         """Return how good a node is for a request that fits there: `place` prefers the smallest of these keys."""
-        return self._finder.sort_key(request, node, seed, images)
+        return self._engine.sort_key(request, node, seed, images)
 
 
-def _could_take(node: Node, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
+def _is_feasible_on(node: Node, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
     return node.usable and first_unmet(constraints, node.labels) is None and fits(request, node.largest)
 
 
-def claim_key(epoch: int, go: int, node: str) -> tuple[str, int, int, str]:
+def claim_key(epoch: int, directive_id: int, node: str) -> tuple[str, int, int, str]:
     """Return what an order's claim on a node is named by."""
-    return ("go", epoch, go, node)
+    return ("go", epoch, directive_id, node)

@@ -15,9 +15,9 @@ from scheduler.model.resources import Resources, format_amount
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import Shortage, first_unmet, shortages
 from scheduler.placement.node import Node
-from scheduler.placement.requirements import STAND_IN, describe_missing
+from scheduler.placement.requirements import FAILOVER_LABEL, describe_missing
 
-REMEMBERED_MAX = 1000
+CACHE_MAX = 1000
 STALE_SHARE = 100
 NAMED_MAX = 3
 
@@ -54,14 +54,14 @@ class DisabledNodes(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         names = ", ".join(self.names) if len(self.names) == self.nodes else ""
-        more = ", ".join(filter(None, (names, self.trouble)))
-        return f"{self.nodes} node{'s' * (self.nodes != 1)} {self.why}{f': {more}' if more else ''}"
+        details = ", ".join(filter(None, (names, self.trouble)))
+        return f"{self.nodes} node{'s' * (self.nodes != 1)} {self.why}{f': {details}' if details else ''}"
 
 
-CORDONED, UNFIT, AWAY, STARTING, RESERVED = "cordoned", "unfit", "not in reach", "starting", "reserved"
-Kept = Mapping[str, str]
+CORDONED, UNFIT, UNREACHABLE, STARTING, RESERVED = "cordoned", "unfit", "not in reach", "starting", "reserved"
+ReservedNodeMap = Mapping[str, str]
 """Nodes that are reserved for others, with who has them and when."""
-NOBODY: Kept = {}
+NO_RESERVED_NODES: ReservedNodeMap = {}
 
 
 class Diagnosis:
@@ -70,9 +70,11 @@ class Diagnosis:
     `able`: how many could take one now or as others end; `fitting`: how many have room for it.
     """
 
-    def __init__(self, request: Resources, constraints: tuple[Constraint, ...], kept: Kept = NOBODY) -> None:
+    def __init__(
+        self, request: Resources, constraints: tuple[Constraint, ...], reserved: ReservedNodeMap = NO_RESERVED_NODES
+    ) -> None:
         self._request = request
-        self._kept = kept
+        self._reserved = reserved
         self._constraints = constraints
         self._short: dict[str, list[tuple[Shortage, bool]]] = {}
         self._disabled: dict[tuple[str, str], tuple[int, list[str]]] = {}
@@ -82,17 +84,17 @@ class Diagnosis:
     def add_node(self, node: Node) -> None:
         self.nodes += 1
         if not node.alive or node.report is None:
-            self._disable(node, STARTING if node.alive else AWAY, "")
-        elif STAND_IN in node.labels:  # the host is lost; another one answers for its jobs
-            self._disable(node, AWAY, "")
+            self._disable(node, STARTING if node.alive else UNREACHABLE, "")
+        elif FAILOVER_LABEL in node.labels:  # the host is lost; another one answers for its jobs
+            self._disable(node, UNREACHABLE, "")
         elif not node.report.accepting:
             unfit = bool(node.report.trouble) and not node.report.draining
             self._disable(node, UNFIT if unfit else CORDONED, node.report.trouble if unfit else "")
         elif (constraint := first_unmet(self._constraints, node.labels)) is not None:
             text = describe_missing(constraint)
             self.excluded[text] = self.excluded.get(text, 0) + 1
-        elif node.name in self._kept:
-            self._disable(node, RESERVED, self._kept[node.name])
+        elif node.name in self._reserved:
+            self._disable(node, RESERVED, self._reserved[node.name])
         else:
             short = list(shortages(self._request, node.free))
             self.fitting += not short
@@ -103,11 +105,11 @@ class Diagnosis:
                 self._short.setdefault(each.dimension, []).append((each, never))
             self.able += able
 
-    def _disable(self, node: Node, why: str, trouble: str) -> None:
-        count, names = self._disabled.get((why, trouble), (0, []))
+    def _disable(self, node: Node, reason: str, detail: str) -> None:
+        count, names = self._disabled.get((reason, detail), (0, []))
         if count < NAMED_MAX:
             names.append(node.name)
-        self._disabled[why, trouble] = count + 1, names
+        self._disabled[reason, detail] = count + 1, names
 
     def disabled(self) -> tuple[DisabledNodes, ...]:
         return tuple(DisabledNodes(*key, count, tuple(names)) for key, (count, names) in self._disabled.items())
@@ -117,37 +119,42 @@ class Diagnosis:
         dimensions = (
             ExhaustedDimension(
                 dimension,
-                lacking[0][0].need,
-                max(short.free for short, _ in lacking),
-                len(lacking),
-                sum(never for _, never in lacking),
+                shortfalls[0][0].need,
+                max(short.free for short, _ in shortfalls),
+                len(shortfalls),
+                sum(never for _, never in shortfalls),
             )
-            for dimension, lacking in self._short.items()
+            for dimension, shortfalls in self._short.items()
         )
         return tuple(sorted(dimensions, key=lambda each: -each.never))
 
 
-NOTHING = Diagnosis(Resources(), ())
+EMPTY_DIAGNOSIS = Diagnosis(Resources(), ())
 
 
-class Diagnoses:
+class DiagnosisCache:
     """Surveys by what is asked for."""
 
     def __init__(self, view: ClusterView) -> None:
         self.view = view
-        self._known: dict[object, tuple[int, int, Diagnosis]] = {}
+        self._cache: dict[object, tuple[int, int, Diagnosis]] = {}
 
-    def diagnose(self, request: Resources, constraints: tuple[Constraint, ...], kept: Kept = NOBODY) -> Diagnosis:
-        key = (request, constraints, tuple(kept.items()))
-        known = self._known.get(key)
-        if known is not None:
-            shape, changes, survey = known
-            if shape == self.view.capacity_version and self.view.changes - changes <= survey.nodes // STALE_SHARE:
-                return survey
-        survey = Diagnosis(request, constraints, kept)
+    def diagnose(
+        self, request: Resources, constraints: tuple[Constraint, ...], reserved: ReservedNodeMap = NO_RESERVED_NODES
+    ) -> Diagnosis:
+        key = (request, constraints, tuple(reserved.items()))
+        cached = self._cache.get(key)
+        if cached is not None:
+            capacity_version, changes, diagnosis = cached
+            if (
+                capacity_version == self.view.capacity_version
+                and self.view.changes - changes <= diagnosis.nodes // STALE_SHARE
+            ):
+                return diagnosis
+        diagnosis = Diagnosis(request, constraints, reserved)
         for node in self.view.nodes():
-            survey.add_node(node)
-        if len(self._known) >= REMEMBERED_MAX:
-            self._known.clear()
-        self._known[key] = (self.view.capacity_version, self.view.changes, survey)
-        return survey
+            diagnosis.add_node(node)
+        if len(self._cache) >= CACHE_MAX:
+            self._cache.clear()
+        self._cache[key] = (self.view.capacity_version, self.view.changes, diagnosis)
+        return diagnosis

@@ -30,12 +30,12 @@ CANDIDATE_INDEXES_MAX = 64
 CHANGES_MAX = 100_000
 UNPLACEABLE_MAX = 1000
 SHORT_LIST = 4
-NONE: frozenset[str] = frozenset()
+NO_NODES: frozenset[str] = frozenset()
 RESIDUE_WEIGHT = 30
 
 Key = tuple[tuple[Constraint, ...], tuple[str, ...], tuple[bytes, ...]]
 
-Asked = tuple[Resources, tuple[Constraint, ...]]
+Query = tuple[Resources, tuple[Constraint, ...]]
 
 
 class _CandidateIndex:
@@ -48,7 +48,7 @@ class _CandidateIndex:
         self.main = self.extras[0] if self.extras else "cpu"
         self.index = index
         self.seen = -1
-        self.asked = 0
+        self.last_used = 0
         self.meets: dict[int, tuple[dict[str, str], bool]] = {}
 
 
@@ -74,13 +74,13 @@ class PlacementEngine:
         self._rings: list[int] = []
         self._sizes: list[Resources | None] = []
         self._changes: list[int] = []  # slots; their complements where more than what is free may have changed
-        self._forgotten = 0
-        self._hopeless: set[Asked] = set()
+        self._log_offset = 0
+        self._unplaceable: set[Query] = set()
         self._candidates: dict[Key, _CandidateIndex] = {}
-        self._questions = 0
+        self._query_count = 0
         self._residue = Residue(1, 1) if policy.uses_residue else None
         by_level = not policy.worst_fit and policy.scorer is None and not policy.uses_residue
-        self._in_grids = by_level and steps <= STEPS_MAX
+        self._uses_grids = by_level and steps <= STEPS_MAX
 
     # --- changes
 
@@ -90,11 +90,11 @@ class PlacementEngine:
         if slot is None:
             slot = self._slots[node.name] = self._new_slot()
             self._nodes[slot] = node
-        self._hopeless.clear()
+        self._unplaceable.clear()
         self._rings[slot] = mix_bits(node.number) if self._drawn else 0
         size = node.largest if node.usable else None
         if size != self._sizes[slot]:
-            self._scale.swap(self._sizes[slot], size)
+            self._scale.replace_size(self._sizes[slot], size)
             self._sizes[slot] = size
         self._set(slot, node.free)
         self._changes[-1] = ~slot
@@ -110,7 +110,7 @@ class PlacementEngine:
     def remove_node(self, name: str) -> None:
         slot = self._slots.pop(name, None)
         if slot is not None:
-            self._scale.swap(self._sizes[slot], None)
+            self._scale.replace_size(self._sizes[slot], None)
             self._nodes[slot] = self._sizes[slot] = None
             self._unused.append(slot)
             self._changes.append(~slot)
@@ -127,8 +127,8 @@ class PlacementEngine:
         return len(self._nodes) - 1
 
     def _set(self, slot: int, free: Resources) -> None:
-        if self._hopeless and not _within(free, self._free[slot]):
-            self._hopeless.clear()
+        if self._unplaceable and not _within(free, self._free[slot]):
+            self._unplaceable.clear()
         self._free[slot] = free
         self._cpu[slot], self._memory[slot] = free.cpu_milli, free.memory_bytes
         self._totals[slot] = self._scale.level(free)
@@ -145,91 +145,91 @@ class PlacementEngine:
         images: tuple[bytes, ...] = (),
         *,
         per_node: int = 0,
-        avoid: Container[str] = NONE,
+        avoid: Container[str] = NO_NODES,
     ) -> dict[str, int]:
         """Choose nodes for up to `count` equal tasks, the best first: {node: how many}.
 
         At most `per_node` on one node (0: as many as fit), and none on those to `avoid`. As if one by one, each counted
         in before the next; nothing is claimed.
         """
-        if count == 1 and avoid is NONE and self._in_grids and _is_plain(request):
+        if count == 1 and avoid is NO_NODES and self._uses_grids and _is_plain(request):
             return self._place_one(request, constraints, seed, images)
         key = constraints, _extras(request), images
         if self._residue is not None:
             self._residue.learn(request.cpu_milli, request.memory_bytes, count)
-        asked = (request, constraints)
-        if self._hopeless and asked in self._hopeless:
+        query = (request, constraints)
+        if self._unplaceable and query in self._unplaceable:
             return {}
-        places: dict[int, int] = {}
+        placements: dict[int, int] = {}
         full: set[int] = set()
         scan = self._scan(request, avoid, full)
         whole_nodes = not self._policy.worst_fit and self._policy.scorer is None and not self._policy.uses_residue
         if (
             whole_nodes
             and count > 1
-            and (many := self._all(self._index_for(key), request, seed, scan, avoid)) is not None
+            and (many := self._iter_fitting(self._index_for(key), request, seed, scan, avoid)) is not None
         ):
-            return self._fill(many, asked, count, per_node, avoid)
+            return self._fill(many, query, count, per_node, avoid)
         while count > 0:
             candidates = self._index_for(key)
             slot = self._find(candidates, request, self._seed(seed), scan)
             if slot < 0:
-                if not places:
-                    self._give_up(asked, avoid)
+                if not placements:
+                    self._mark_unplaceable(query, avoid)
                 break
             times = 1
             if whole_nodes and count > 1:
                 # What best fit has begun to fill stays the fullest: the next ones go there too, while they fit.
-                times = min(count, _times(request, self._free[slot]), per_node or count)
-            places[slot] = places.get(slot, 0) + times
+                times = min(count, _fit_count(request, self._free[slot]), per_node or count)
+            placements[slot] = placements.get(slot, 0) + times
             count -= times
-            if whole_nodes or places[slot] == per_node:
+            if whole_nodes or placements[slot] == per_node:
                 full.add(slot)
             elif count:
                 self._set(slot, self._free[slot] - request)
-        return {self._settle(slot): times for slot, times in places.items()}
+        return {self._restore_slot(slot): times for slot, times in placements.items()}
 
     def _place_one(
         self, request: Resources, constraints: tuple[Constraint, ...], seed: int, images: tuple[bytes, ...]
     ) -> dict[str, int]:
         """The fast path for most requests: one task that only asks for CPU and memory."""
-        if self._hopeless and (request, constraints) in self._hopeless:
+        if self._unplaceable and (request, constraints) in self._unplaceable:
             return {}
         index, memory = self._index_for((constraints, (), images)).index, request.memory_bytes
         assert isinstance(index, GridIndex), "this path requires a grid index"
         rest, ring = memory * self._scale.memory, mix_bits(seed) if self._drawn else 0
         slot = index.first_plain(request.cpu_milli, memory, rest, self._bonus_max if images else 0, ring)
         if slot < 0:
-            self._give_up((request, constraints), NONE)
+            self._mark_unplaceable((request, constraints), NO_NODES)
             return {}
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
         return {node.name: 1}
 
     def _fill(
-        self, slots: Iterator[int], asked: Asked, count: int, per_node: int, avoid: Container[str]
+        self, slots: Iterator[int], query: Query, count: int, per_node: int, avoid: Container[str]
     ) -> dict[str, int]:
         """Place many equal tasks: what best fit has begun to fill stays the fullest, so each node takes what it can."""
-        request, places = asked[0], {}
+        request, placements = query[0], {}
         for slot in slots:
             node = self._nodes[slot]
             assert node is not None, "the index returned a removed node"
-            times = places[node.name] = min(count, _times(request, self._free[slot]), per_node or count)
+            times = placements[node.name] = min(count, _fit_count(request, self._free[slot]), per_node or count)
             count -= times
             if count <= 0:
                 break
-        if not places:
-            self._give_up(asked, avoid)
-        return places
+        if not placements:
+            self._mark_unplaceable(query, avoid)
+        return placements
 
-    def _give_up(self, asked: Asked, avoid: Container[str]) -> None:
-        if avoid is NONE and len(self._hopeless) < UNPLACEABLE_MAX:
-            self._hopeless.add(asked)
+    def _mark_unplaceable(self, query: Query, avoid: Container[str]) -> None:
+        if avoid is NO_NODES and len(self._unplaceable) < UNPLACEABLE_MAX:
+            self._unplaceable.add(query)
 
     def _seed(self, seed: int) -> int:
         return mix_bits(seed) if self._drawn else 0
 
-    def _settle(self, slot: int) -> str:
+    def _restore_slot(self, slot: int) -> str:
         """Undo what was tentatively taken."""
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
@@ -245,14 +245,14 @@ class PlacementEngine:
         images: tuple[bytes, ...] = (),
         *,
         count: int,
-        avoid: Container[str] = NONE,
+        avoid: Container[str] = NO_NODES,
     ) -> list[str]:
         """Return the `count` best nodes for one task, best first; fewer when it fits on fewer."""
         key = constraints, _extras(request), images
         full: set[int] = set()
         scan = self._scan(request, avoid, full)
         names: list[str] = []
-        many = self._all(self._index_for(key), request, seed, scan, avoid) if count > 1 else None
+        many = self._iter_fitting(self._index_for(key), request, seed, scan, avoid) if count > 1 else None
         while len(names) < count:
             slot = (
                 next(many, -1)
@@ -262,7 +262,7 @@ class PlacementEngine:
             if slot < 0:
                 break
             full.add(slot)
-            names.append(self._settle(slot))
+            names.append(self._restore_slot(slot))
         return names
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
@@ -270,8 +270,8 @@ class PlacementEngine:
         ring = (mix_bits(node.number) - mix_bits(seed)) & RING_MASK if self._drawn else node.number
         if self._policy.scorer is None and not self._policy.uses_residue:
             return self._level(node.free, node.largest) - self._bonus(images, node), ring
-        asked, scale = self._scale.shares(request), self._scale
-        return -int(self._fine(request, asked, node.free, scale.shares(node.free)) * self._steps), ring
+        request_shares, scale = self._scale.shares(request), self._scale
+        return -int(self._score(request, request_shares, node.free, scale.shares(node.free)) * self._steps), ring
 
     # --- indexes
 
@@ -285,17 +285,19 @@ class PlacementEngine:
                 self._residue.resize(self._scale.whole.get("cpu", 1), self._scale.whole.get("memory", 1))
         if len(self._changes) > CHANGES_MAX:
             # An index that was not asked since the older half is cheaper to make anew.
-            self._forgotten += CHANGES_MAX // 2
+            self._log_offset += CHANGES_MAX // 2
             del self._changes[: CHANGES_MAX // 2]
         candidates = self._candidates.get(key)
         if candidates is None:
             candidates = self._candidates[key] = _CandidateIndex(key, self._new_index(key[1][0] if key[1] else "cpu"))
             if len(self._candidates) > CANDIDATE_INDEXES_MAX:
                 # The new one was asked for never yet; all others were.
-                del self._candidates[min(list(self._candidates)[:-1], key=lambda each: self._candidates[each].asked)]
-        self._questions += 1
-        candidates.asked = self._questions
-        if candidates.seen != (now := self._forgotten + len(self._changes)):
+                del self._candidates[
+                    min(list(self._candidates)[:-1], key=lambda each: self._candidates[each].last_used)
+                ]
+        self._query_count += 1
+        candidates.last_used = self._query_count
+        if candidates.seen != (now := self._log_offset + len(self._changes)):
             self._catch_up(candidates)
             candidates.seen = now
         return candidates
@@ -305,18 +307,18 @@ class PlacementEngine:
         if self._policy.worst_fit:
             return BucketIndex(None)
         growth = self._scale.growth(main)
-        if self._in_grids:
+        if self._uses_grids:
             return GridIndex(growth, self._bonus_max, self._cpu, self._memory)
         return BucketIndex(growth)
 
     def _catch_up(self, candidates: _CandidateIndex) -> None:
-        begin, index = candidates.seen - self._forgotten, candidates.index
+        begin, index = candidates.seen - self._log_offset, candidates.index
         changes = {*self._changes[begin:]} if begin >= 0 else set()
-        anew = [~change for change in changes if change < 0] if begin >= 0 else range(len(self._nodes))
-        self._put(candidates, [slot for slot in anew if self._joins(candidates, slot)])
-        self._put(candidates, index.places.keys() & changes)
+        reevaluate = [~change for change in changes if change < 0] if begin >= 0 else range(len(self._nodes))
+        self._put(candidates, [slot for slot in reevaluate if self._update_membership(candidates, slot)])
+        self._put(candidates, index.entries.keys() & changes)
 
-    def _joins(self, candidates: _CandidateIndex, slot: int) -> bool:
+    def _update_membership(self, candidates: _CandidateIndex, slot: int) -> bool:
         """Whether a node that may have changed in anything is a candidate; if not, it leaves the index."""
         node = self._nodes[slot]
         if node is None or self._sizes[slot] is None or not self._belongs(candidates, slot, node):
@@ -350,7 +352,7 @@ class PlacementEngine:
         """Return where a node lies in the policy's order, before bonuses."""
         if not self._policy.worst_fit:
             return self._scale.level(free) >> FRACTION_BITS
-        shares = [free.get(dimension) * self._steps // most for dimension, most in largest.items() if most > 0]
+        shares = [free.get(dimension) * self._steps // maximum for dimension, maximum in largest.items() if maximum > 0]
         return -(sum(shares) // len(shares)) if shares else 0
 
     def _bonus(self, images: tuple[bytes, ...], node: Node) -> int:
@@ -361,40 +363,40 @@ class PlacementEngine:
     def _scan(self, request: Resources, avoid: Container[str], full: set[int]) -> Scan:
         """Return the search for the first slot that suits a request."""
         cpu, memory, cpus, memories = request.cpu_milli, request.memory_bytes, self._cpu, self._memory
-        if request.extra or avoid is not NONE or min(cpu, memory) <= 0:
+        if request.extra or avoid is not NO_NODES or min(cpu, memory) <= 0:
             nodes, free = self._nodes, self._free
 
-            def suits(slot: int) -> bool:
+            def is_eligible(slot: int) -> bool:
                 if slot in full or not fits(request, free[slot]):
                     return False
                 node = nodes[slot]
                 return node is not None and node.name not in avoid
 
-            def scan_rarely(places: Sequence[int], begin: int, last: int) -> int:
-                for at in range(begin, len(places)):
-                    place = places[at]
-                    if place > last:
+            def scan_general(entries: Sequence[int], begin: int, last: int) -> int:
+                for at in range(begin, len(entries)):
+                    entry = entries[at]
+                    if entry > last:
                         break
-                    if suits(place & SLOT_MASK):
+                    if is_eligible(entry & SLOT_MASK):
                         return at
                 return -1
 
-            return scan_rarely
+            return scan_general
 
-        def scan(places: Sequence[int], begin: int, last: int) -> int:
+        def scan(entries: Sequence[int], begin: int, last: int) -> int:
             # Most of a decision's time goes here.
-            for at in range(begin, len(places)):
-                place = places[at]
-                if place > last:
+            for at in range(begin, len(entries)):
+                entry = entries[at]
+                if entry > last:
                     break
-                slot = place & SLOT_MASK
+                slot = entry & SLOT_MASK
                 if memories[slot] >= memory and cpus[slot] >= cpu and slot not in full:
                     return at
             return -1
 
         return scan
 
-    def _all(
+    def _iter_fitting(
         self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan, avoid: Container[str]
     ) -> Iterator[int] | None:
         """Return the search for all slots that suit, the best first; None where one is to be found after the other."""
@@ -402,7 +404,7 @@ class PlacementEngine:
             return None
         main, rest, need = self._amounts(candidates, request)
         bonus = self._bonus_max if candidates.images else 0
-        return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NONE)
+        return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NO_NODES)
 
     def _amounts(self, candidates: _CandidateIndex, request: Resources) -> tuple[int, int, Need | None]:
         """Return what is asked for of the main resource, the level of all else, and CPU and memory if that is all."""
@@ -419,23 +421,26 @@ class PlacementEngine:
             return index.first(main, rest, bonus, seed, scan, need)
         if self._policy.scorer is None and self._residue is None:
             return index.first(main, rest, bonus, seed, scan)
-        slots = index.firsts(main, rest, bonus, seed, scan, SHORT_LIST)
+        slots = index.best_per_bucket(main, rest, bonus, seed, scan, SHORT_LIST)
         if len(slots) < 2:
             return slots[0] if slots else -1
-        asked = self._scale.shares(request)
+        request_shares = self._scale.shares(request)
         return max(
             slots,
             key=lambda slot: int(
-                self._fine(request, asked, self._free[slot], self._scale.shares(self._free[slot])) * self._steps
+                self._score(request, request_shares, self._free[slot], self._scale.shares(self._free[slot]))
+                * self._steps
             ),
         )
 
-    def _fine(self, request: Resources, asked: tuple[float, ...], free: Resources, shares: tuple[float, ...]) -> float:
+    def _score(
+        self, request: Resources, request_shares: tuple[float, ...], free: Resources, shares: tuple[float, ...]
+    ) -> float:
         if self._policy.scorer is not None:
-            return self._policy.scorer(asked, shares)
+            return self._policy.scorer(request_shares, shares)
         assert self._residue is not None, "this policy has neither a scorer nor a residue model"
         growth = self._residue.growth((request.cpu_milli, request.memory_bytes), (free.cpu_milli, free.memory_bytes))
-        return -RESIDUE_WEIGHT * growth - (sum(shares) - sum(asked)) / len(shares)
+        return -RESIDUE_WEIGHT * growth - (sum(shares) - sum(request_shares)) / len(shares)
 
 
 def _within(free: Resources, old: Resources) -> bool:
@@ -450,7 +455,7 @@ def _is_plain(request: Resources) -> bool:
     return not request.extra and request.cpu_milli > 0 and request.memory_bytes > 0
 
 
-def _times(request: Resources, free: Resources) -> int:
+def _fit_count(request: Resources, free: Resources) -> int:
     if _is_plain(request):
         return min(free.cpu_milli // request.cpu_milli, free.memory_bytes // request.memory_bytes)
     have = dict(free.items())

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from scheduler.model.gossip import FurtherLabels
+from scheduler.model.gossip import OverflowLabels
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.timeline import Timeline
@@ -36,14 +36,14 @@ class Node:
     number: int = 0
     membership: Membership = Membership.UNHEARD
     report: Report | None = None
-    further_labels: FurtherLabels | None = None
+    overflow_labels: OverflowLabels | None = None
     largest: Resources = field(default_factory=Resources)
     claimed: Resources = field(default_factory=Resources)
     free: Resources = field(default_factory=Resources)
     labels: dict[str, str] = field(default_factory=dict)
     images: frozenset[bytes] = frozenset()
     in_flight: dict[Hashable, tuple[float, Resources]] = field(default_factory=dict)
-    coming: Counter[str] = field(default_factory=Counter)
+    claimed_tags: Counter[str] = field(default_factory=Counter)
     timelines: tuple[Timeline, ...] = ()
 
     @property
@@ -67,7 +67,7 @@ class Node:
         self.update_free()
 
     def update_tags(self) -> None:
-        runs = merge_tags(self.report.runs if self.report is not None else "", self.coming)
+        runs = merge_tags(self.report.runs if self.report is not None else "", self.claimed_tags)
         if runs or RUNNING_TAGS in self.labels:
             self.labels[RUNNING_TAGS] = runs
 

@@ -15,7 +15,7 @@ from scheduler.model.options import OPTIONS
 from scheduler.model.report import Report
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec import files, health, networking, security, user
-from scheduler.model.spec.limits import UNLIMITED, Limits, members
+from scheduler.model.spec.limits import UNLIMITED, Limits, parse_cpu_list
 from scheduler.model.task_range import RANGES
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints
@@ -36,13 +36,13 @@ RUNTIME, PLAIN_PROCESSES = "runtime", "process"
 """The label that tells what runs a node's tasks, and its value where there are no containers."""
 MEASURED_LABELS = frozenset({"arch", "cgroup", "kernel", "node", RUNTIME, VERSION})
 """Labels that every node has."""
-STAND_IN = "stand-in"
+FAILOVER_LABEL = "stand-in"
 """The label of an agent that carries on a lost home's jobs: the node that it runs on."""
 CORE, MEMORY_NODE = "core", "memory-node"
 """Numbers of cores and of memory nodes: a node says which one is its highest."""
 DISK = "disk"
 """The size of the disk that a node's tasks write to."""
-_EVERYTHING = str(1 << 62)
+_UNLIMITED_VALUE = str(1 << 62)
 FREEZE = "freeze"
 """The ability, among the limits, to have a container stand still; no spec asks for it, preemption does."""
 
@@ -53,7 +53,7 @@ TIME = "time"
 """The ability, among the limits, to give a running task another time limit; earlier releases say yes, and don't."""
 
 MISSING_LIMITS = {
-    **{option.needs[1]: option.lack for option in OPTIONS if option.needs and option.lack},
+    **{option.needs[1]: option.missing_reason for option in OPTIONS if option.needs and option.missing_reason},
     "disk": "no support for block I/O limits on its disk",
     FREEZE: "no cgroup freezer",
 }
@@ -84,45 +84,49 @@ def is_capability_label(label: str) -> bool:
     return label in (LIMITS, DISKS, DEVICES, RANGES) or label in MISSING_GRANTS or label.startswith(MAXIMUM)
 
 
-def stands_at(report: Report | None) -> str:
+def failover_host(report: Report | None) -> str:
     """Return the node where the stand-in runs that made a report; empty for a report of a host's own agent."""
-    return dict(report.labels).get(STAND_IN, "") if report is not None else ""
+    return dict(report.labels).get(FAILOVER_LABEL, "") if report is not None else ""
 
 
-def given_labels(labels: Mapping[str, str]) -> dict[str, str]:
+def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Return a node's labels without those that it measured, and those that tell what it can do."""
     return {name: labels[name] for name in labels if name not in MEASURED_LABELS and not is_capability_label(name)}
 
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return the spec's own constraints and those its parts imply."""
-    beside = affinity_constraints(spec)
+    affinity_rules = affinity_constraints(spec)
     shared = spec.network == networking.SHARED
-    of_host = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
+    host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     if "@" in spec.image_digest:
-        of_host += ((PULLS, REGISTRY),)
+        host_needs += ((PULLS, REGISTRY),)
     if spec.arguments:
-        of_host += ((IMAGES, ARGUMENTS),)
+        host_needs += ((IMAGES, ARGUMENTS),)
     published = spec.service.publish if spec.service is not None else ()
     if spec.service is not None:
-        of_host += ((SERVICES, INSTANCES),)
-    if not shared and not of_host and (spec.limits, spec.files, spec.security, spec.networking, spec.life) == _PLAIN:
-        return (*spec.constraints, *beside) if beside else spec.constraints
-    asked = dict.fromkeys(need for field, usual, need in _BY_OPTION if field(spec) != usual)
+        host_needs += ((SERVICES, INSTANCES),)
+    if not shared and not host_needs and (spec.limits, spec.files, spec.security, spec.networking, spec.life) == _PLAIN:
+        return (*spec.constraints, *affinity_rules) if affinity_rules else spec.constraints
+    requested = dict.fromkeys(need for field, default, need in _BY_OPTION if field(spec) != default)
     granted = (
         *files.needs(spec.files),
         *security.needs(spec.security),
         *networking.needs(spec.networking, published),
-        *of_host,
+        *host_needs,
     )
     if shared:
         granted += (("network", networking.SHARED),)
     if spec.life.health is not None:
         granted += tuple(health.needs(spec.life.health))
     maxima = {"mtu": spec.networking.mtu, DISK: spec.files.free_bytes}
-    within = (Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(asked),)) for name, asked in maxima.items() if asked)
-    granted_here = (_has(label, name) for label, name in (*asked, *granted))
-    return (*spec.constraints, *_of_limits(spec.limits), *granted_here, *within, *beside)
+    within = (
+        Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(requested),))
+        for name, requested in maxima.items()
+        if requested
+    )
+    feature_constraints = (_has(label, name) for label, name in (*requested, *granted))
+    return (*spec.constraints, *_limit_constraints(spec.limits), *feature_constraints, *within, *affinity_rules)
 
 
 def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
@@ -135,15 +139,17 @@ def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
     return Resources(request.cpu_milli, request.memory_bytes, tuple(sorted(extra.items())))
 
 
-_NOTHING = JobSpec("", (), Resources())
-_PLAIN = (Limits(), files.Files(), security.Security(), networking.Networking(), _NOTHING.life)
+_DEFAULT_SPEC = JobSpec("", (), Resources())
+_PLAIN = (Limits(), files.Files(), security.Security(), networking.Networking(), _DEFAULT_SPEC.life)
 _BY_OPTION = tuple(
-    (attrgetter(option.field), attrgetter(option.field)(_NOTHING), option.needs) for option in OPTIONS if option.needs
+    (attrgetter(option.field), attrgetter(option.field)(_DEFAULT_SPEC), option.needs)
+    for option in OPTIONS
+    if option.needs
 )
 """Fields that a node must be able to carry out once they are not at their defaults."""
 
 
-def _of_limits(limits: Limits) -> Iterator[Constraint]:
+def _limit_constraints(limits: Limits) -> Iterator[Constraint]:
     if any(not each.disk for each in limits.disks):
         yield _has(LIMITS, DISK)
     yield from (_has(LIMITS, f"hugetlb-{each.page}") for each in limits.huge_pages)
@@ -157,10 +163,10 @@ def _maxima(limits: Limits) -> Iterator[Constraint]:
         yield Constraint(f"{MAXIMUM}swap", Operator.WITHIN, (str(limits.swap_bytes),))
     for name, listed in ((CORE, limits.cores), (MEMORY_NODE, limits.memory_nodes)):
         if listed:
-            yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(max(members(listed), default=0)),))
+            yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(max(parse_cpu_list(listed), default=0)),))
     for each in limits.rlimits:
-        most = _EVERYTHING if each.ceiling == UNLIMITED else str(each.ceiling)
-        yield Constraint(f"{MAXIMUM}{each.name}", Operator.WITHIN, (most,))
+        ceiling = _UNLIMITED_VALUE if each.ceiling == UNLIMITED else str(each.ceiling)
+        yield Constraint(f"{MAXIMUM}{each.name}", Operator.WITHIN, (ceiling,))
 
 
 def _has(label: str, value: str) -> Constraint:
@@ -192,8 +198,8 @@ def describe_missing(constraint: Constraint) -> str:
         case Operator.WITHIN if constraint.label == MAXIMUM + DISK:
             return f"disk smaller than {int(value) / (1 << 30):.3g} GiB"
         case Operator.WITHIN:
-            asked = "unlimited" if value == _EVERYTHING else value
-            return f"the maximum {constraint.label.removeprefix(MAXIMUM)} is below the request ({asked})"
+            requested = "unlimited" if value == _UNLIMITED_VALUE else value
+            return f"the maximum {constraint.label.removeprefix(MAXIMUM)} is below the request ({requested})"
     return (
         f"the constraint {constraint.label} {constraint.operator.value}{f' {value}' if value else ''} is not satisfied"
     )

@@ -18,7 +18,7 @@ from operator import itemgetter
 KINDS_MAX = 256
 COMMON = 24
 CELLS = 128
-FIRST, MEMORY = 64, 65_536
+FIRST_BUILD, REBUILD_INTERVAL_MAX = 64, 65_536
 
 Size = tuple[int, int]
 Kind = tuple[int, int, float]
@@ -30,7 +30,7 @@ class Residue:
     def __init__(self, cpu: int, memory: int) -> None:
         self._counts: dict[Size, int] = {}
         self._seen = 0
-        self._due = FIRST
+        self._due = FIRST_BUILD
         self.resize(cpu, memory)
 
     def resize(self, cpu: int, memory: int) -> None:
@@ -39,7 +39,7 @@ class Residue:
         self._cpu_unit, self._memory_unit = -(-self._cpu // CELLS), -(-self._memory // CELLS)
         self._table: list[list[float]] = []
         if self._counts:
-            self._make()
+            self._build_table()
 
     def learn(self, cpu: int, memory: int, count: int) -> None:
         """So many such requests were asked for."""
@@ -47,12 +47,12 @@ class Residue:
         counts[(cpu, memory)] = counts.get((cpu, memory), 0) + count
         self._seen += count
         if self._seen >= self._due:
-            self._make()
-            self._due = self._seen + min(self._seen, MEMORY)
-        if len(counts) > KINDS_MAX or self._seen > 4 * MEMORY:
-            self._fade()
+            self._build_table()
+            self._due = self._seen + min(self._seen, REBUILD_INTERVAL_MAX)
+        if len(counts) > KINDS_MAX or self._seen > 4 * REBUILD_INTERVAL_MAX:
+            self._decay()
 
-    def of(self, cpu: int, memory: int) -> float:
+    def residue_of(self, cpu: int, memory: int) -> float:
         """Return the residue of that much room: from 0 (all usable) to 2 (a whole largest node, of no use)."""
         whole = cpu / self._cpu + memory / self._memory
         if not self._table:
@@ -64,16 +64,16 @@ class Residue:
         """Return how much more is residue once the request has its part of what is free; 0 before anything is known."""
         if not self._table:
             return 0.0
-        return self.of(free[0] - request[0], free[1] - request[1]) - self.of(*free)
+        return self.residue_of(free[0] - request[0], free[1] - request[1]) - self.residue_of(*free)
 
-    def _fade(self) -> None:
+    def _decay(self) -> None:
         """Forget half of the past, and the rarest kinds."""
         ranked = sorted(self._counts.items(), key=lambda pair: (-pair[1], pair[0]))[: KINDS_MAX // 2]
         self._counts = {size: -(-count // 2) for size, count in ranked}
         self._due -= self._seen // 2
         self._seen -= self._seen // 2
 
-    def _make(self) -> None:
+    def _build_table(self) -> None:
         kinds = list(self._common())
         table: list[list[float]] = []
         for cpu in range(CELLS + 1):

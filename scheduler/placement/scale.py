@@ -20,7 +20,7 @@ class Scale:
         self.cpu = self.memory = 0
         self.extra: dict[str, int] = {}
 
-    def swap(self, old: Resources | None, new: Resources | None) -> None:
+    def replace_size(self, old: Resources | None, new: Resources | None) -> None:
         """A node of the old size is one of the new size (None: is not there)."""
         if old != new:
             for amounts, sign in ((old, -1), (new, 1)):

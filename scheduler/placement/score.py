@@ -23,7 +23,7 @@ from math import sqrt
 from typing import NamedTuple
 
 Shares = tuple[float, ...]
-Fine = Callable[[Shares, Shares], float]
+Scorer = Callable[[Shares, Shares], float]
 
 
 class Policy(NamedTuple):
@@ -33,26 +33,26 @@ class Policy(NamedTuple):
 
     name: str
     worst_fit: bool = False
-    scorer: Fine | None = None
+    scorer: Scorer | None = None
     uses_residue: bool = False
 
 
-def balance(asked: Shares, free: Shares) -> float:
-    left = [have - need for need, have in zip(asked, free, strict=True)]
-    return 1.0 - (sum(left) / len(left) + abs(left[0] - left[1])) / 2
+def balance(requested: Shares, free: Shares) -> float:
+    leftover = [have - need for need, have in zip(requested, free, strict=True)]
+    return 1.0 - (sum(leftover) / len(leftover) + abs(leftover[0] - leftover[1])) / 2
 
 
-def dot_product(asked: Shares, free: Shares) -> float:
-    return sum(need * have for need, have in zip(asked, free, strict=True)) / len(free)
+def dot_product(requested: Shares, free: Shares) -> float:
+    return sum(need * have for need, have in zip(requested, free, strict=True)) / len(free)
 
 
-def cosine(asked: Shares, free: Shares) -> float:
-    length = sqrt(sum(need * need for need in asked) * sum(have * have for have in free))
-    return dot_product(asked, free) * len(free) / length if length else 0.0
+def cosine(requested: Shares, free: Shares) -> float:
+    length = sqrt(sum(need * need for need in requested) * sum(have * have for have in free))
+    return dot_product(requested, free) * len(free) / length if length else 0.0
 
 
-def norm(asked: Shares, free: Shares) -> float:
-    return 1.0 - sum((have - need) ** 2 for need, have in zip(asked, free, strict=True)) / len(free)
+def norm(requested: Shares, free: Shares) -> float:
+    return 1.0 - sum((have - need) ** 2 for need, have in zip(requested, free, strict=True)) / len(free)
 
 
 POLICIES: dict[str, Policy] = {

@@ -36,10 +36,10 @@ from scheduler.queue.releases import ReleaseEstimates
 
 Slot = tuple[float, str]
 
-MOMENT_S = 0.02
+SIMULTANEOUS_S = 0.02
 """Releases this close to each other are one: a gang's nodes start and end it at once, as far as messages allow."""
 
-SUITED_MAX = 64
+ELIGIBLE_CACHE_MAX = 64
 """For so many kinds of constraints it is remembered which nodes meet them."""
 
 _LAST = "\U0010ffff"
@@ -113,9 +113,9 @@ class BackfillReservation:
         due_s = self.due_s
         if due_s == inf:
             return inf, []
-        end = self._slots.bisect_right((due_s + MOMENT_S, _LAST))
-        kept = self._slots[end - self.needed : end]
-        return kept[-1][0], [name for _, name in kept]
+        end = self._slots.bisect_right((due_s + SIMULTANEOUS_S, _LAST))
+        selected = self._slots[end - self.needed : end]
+        return selected[-1][0], [name for _, name in selected]
 
 
 class BackfillPlan:
@@ -128,12 +128,12 @@ class BackfillPlan:
         self.holds: dict[str, list[NodeReservation]] = {}
         """What is held, by node, best rank first."""
         self._feasible_counts: dict[tuple[Resources, tuple[Constraint, ...]], int] = {}
-        self._suited: dict[tuple[Constraint, ...], dict[str, Node]] = {}
+        self._eligible_cache: dict[tuple[Constraint, ...], dict[str, Node]] = {}
         self._capacity_version = -1
         self._changed: set[str] = set()
         """Nodes that the reservations behind the first have not looked at since they changed."""
         self._pins: dict[int, tuple[tuple[str, ...], float]] = {}
-        self._kept: tuple[float, list[str]] | None = None
+        self._last_window: tuple[float, list[str]] | None = None
         """What the last reservation keeps: from when on, and which nodes."""
         self.reservations: list[BackfillReservation] = []
         self.considered: list[str] = []
@@ -172,24 +172,24 @@ class BackfillPlan:
         first.beside.pop(name, None)
         if held := [each.amount for each in self.holds.get(name, ()) if each.rank < first.queued.rank]:
             first.beside[name] = sum(held, NOTHING)
-        suits = node is not None and _suits(node, first.queued.eq_class.constraints)
-        self._time(first, name, node if suits else None)
+        is_eligible = node is not None and _is_eligible(node, first.queued.eq_class.constraints)
+        self._update_node_time(first, name, node if is_eligible else None)
 
-    def _suited_for(self, constraints: tuple[Constraint, ...]) -> Mapping[str, Node]:
+    def _eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Mapping[str, Node]:
         """Return the usable nodes that meet these constraints. Remembered, unless it depends on what runs there."""
-        self._forget_if_changed()
-        suited = self._suited.get(constraints)
-        if suited is None:
-            suited = {node.name: node for node in self._view.nodes() if _suits(node, constraints)}
-            if len(self._suited) >= SUITED_MAX:
-                del self._suited[next(iter(self._suited))]
-            if not _is_about_tasks(constraints):
-                self._suited[constraints] = suited
-        return suited
+        self._invalidate_caches()
+        eligible = self._eligible_cache.get(constraints)
+        if eligible is None:
+            eligible = {node.name: node for node in self._view.nodes() if _is_eligible(node, constraints)}
+            if len(self._eligible_cache) >= ELIGIBLE_CACHE_MAX:
+                del self._eligible_cache[next(iter(self._eligible_cache))]
+            if not _depends_on_tasks(constraints):
+                self._eligible_cache[constraints] = eligible
+        return eligible
 
-    def _forget_if_changed(self) -> None:
+    def _invalidate_caches(self) -> None:
         if self._capacity_version != self._view.capacity_version:
-            self._feasible_counts, self._suited, self._capacity_version = {}, {}, self._view.capacity_version
+            self._feasible_counts, self._eligible_cache, self._capacity_version = {}, {}, self._view.capacity_version
 
     def largest_free(self) -> Resources:
         """Return the most that is free of each of CPU and memory, on whichever node."""
@@ -200,38 +200,40 @@ class BackfillPlan:
         """Whether the cluster could take a job of this class, were it empty."""
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
-        self._forget_if_changed()
+        self._invalidate_caches()
         key = (eq_class.amount, eq_class.constraints)
         count = self._feasible_counts.get(key)
         if count is None:
-            suited = self._suited_for(eq_class.constraints).values()
-            count = self._feasible_counts[key] = sum(fits(eq_class.amount, node.largest) for node in suited)
+            eligible = self._eligible_nodes(eq_class.constraints).values()
+            count = self._feasible_counts[key] = sum(fits(eq_class.amount, node.largest) for node in eligible)
         return count >= eq_class.nodes
 
     # --- reservations
 
-    def reserve(self, now: float, wanted: list[QueuedJob]) -> bool:
+    def reserve(self, now: float, jobs: list[QueuedJob]) -> bool:
         """Plan reservations for these jobs, best first; return whether other jobs may start now that could not before.
 
         A job that had one keeps it, and it costs what changed: on nodes, and of the holds before it.
         """
         before, old = self.holds, self.reservations
-        keep = bool(old) and bool(wanted) and old[0].queued == wanted[0]
-        if keep and len(old) == len(wanted) == 1 and self._kept == self._window(now, old[0]):
+        keep = bool(old) and bool(jobs) and old[0].queued == jobs[0]
+        if keep and len(old) == len(jobs) == 1 and self._last_window == self._window(now, old[0]):
             return False
         self.holds, self.reservations = {}, []
         former = {each.queued.job: each for each in old[1:]}
         taken: dict[str, Resources] = {}
-        for place, queued in enumerate(wanted):
-            reservation = old[0] if keep and place == 0 else self._planned(queued, taken, former.get(queued.job))
+        for position, queued in enumerate(jobs):
+            reservation = (
+                old[0] if keep and position == 0 else self._plan_reservation(queued, taken, former.get(queued.job))
+            )
             self.reservations.append(reservation)
-            shadow_s, nodes = self._kept = self._window(now, reservation)
+            shadow_s, nodes = self._last_window = self._window(now, reservation)
             held = NodeReservation(queued.job, queued.rank, shadow_s, queued.eq_class.amount)
             for name in nodes:
                 self.holds.setdefault(name, []).append(held)
                 taken[name] = taken[name] + held.amount if name in taken else held.amount
         self._changed.clear()
-        return not keep or self._loosened(before)
+        return not keep or self._holds_relaxed(before)
 
     def pin(self, job: int, nodes: tuple[str, ...], since_s: float) -> None:
         """Others are preempted for a job: while it has a reservation it keeps these nodes (none: no more), from now."""
@@ -247,22 +249,22 @@ class BackfillPlan:
         due_s, names = reservation.shadow_window()
         return max(now, due_s), names
 
-    def _planned(
+    def _plan_reservation(
         self, queued: QueuedJob, taken: dict[str, Resources], reservation: BackfillReservation | None
     ) -> BackfillReservation:
         """Return a job's reservation beside what is taken on nodes: the one that it had, brought up to date."""
-        suited = self._suited_for(queued.eq_class.constraints)
+        eligible = self._eligible_nodes(queued.eq_class.constraints)
         names: Iterable[str] = self._changed
         if reservation is None or reservation.queued.eq_class != queued.eq_class:
-            reservation, names = BackfillReservation(queued), suited
+            reservation, names = BackfillReservation(queued), eligible
         elif reservation.beside != taken:
             names = self._changed.union(name for name, _ in reservation.beside.items() ^ taken.items())
         reservation.queued, reservation.beside = queued, taken.copy()
         for name in names:
-            self._time(reservation, name, suited.get(name))
+            self._update_node_time(reservation, name, eligible.get(name))
         return reservation
 
-    def _time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
+    def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
         """Work out from when on a node could take a share; None: one that does not suit."""
         if node is None:
             reservation.update(name, inf)
@@ -270,7 +272,7 @@ class BackfillPlan:
         amount, held = reservation.queued.eq_class.amount, reservation.beside.get(name)
         reservation.update(name, self._releases.earliest_free_s(node, amount if held is None else amount + held))
 
-    def _loosened(self, before: dict[str, list[NodeReservation]]) -> bool:
+    def _holds_relaxed(self, before: dict[str, list[NodeReservation]]) -> bool:
         """Whether a hold went from a node with free capacity, or its shadow time moved back."""
         for name, old in before.items():
             if name in self.free_nodes and old != (new := self.holds.get(name, [])):
@@ -300,14 +302,14 @@ class BackfillPlan:
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
         cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
         candidates = []
-        for node in self._free_and_suited(constraints):
+        for node in self._free_eligible_nodes(constraints):
             free = node.free
             if cpu_milli > free.cpu_milli or memory_bytes > free.memory_bytes:  # most, so without a call
                 continue
             if amount.extra and not fits(amount, free):
                 continue
             held = self.holds.get(node.name)
-            if held is not None and (beside := _beside(queued, held, free, end_s)) is not free:
+            if held is not None and (beside := _free_beside_holds(queued, held, free, end_s)) is not free:
                 free = beside
                 if not fits(amount, free):
                     continue
@@ -316,38 +318,38 @@ class BackfillPlan:
             )
         return candidates
 
-    def _free_and_suited(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
+    def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:
             return self.free_nodes.values()
-        if _is_about_tasks(constraints):
+        if _depends_on_tasks(constraints):
             return (node for node in self.free_nodes.values() if first_unmet(constraints, node.labels) is None)
-        suited = self._suited_for(constraints)
-        return map(suited.__getitem__, filter(suited.__contains__, self.free_nodes))
+        eligible = self._eligible_nodes(constraints)
+        return map(eligible.__getitem__, filter(eligible.__contains__, self.free_nodes))
 
     def _fill(
         self, queued: QueuedJob, candidates: list[tuple[tuple[bool, int, int], Node, Resources]], count: int
     ) -> dict[str, int]:
         amount = queued.eq_class.amount
-        places: dict[str, int] = {}
+        placements: dict[str, int] = {}
         best = sorted(candidates, key=lambda each: each[0])
         self.considered = [node.name for _, node, _ in best[: 1 + RUNNERS_UP]]
         for _, node, free in best:
             while count > 0 and fits(amount, free):
-                places[node.name] = places.get(node.name, 0) + 1
+                placements[node.name] = placements.get(node.name, 0) + 1
                 free = free - amount
                 count -= 1
-        return places
+        return placements
 
 
-def _suits(node: Node, constraints: tuple[Constraint, ...]) -> bool:
+def _is_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
     return node.usable and first_unmet(constraints, node.labels) is None
 
 
-def _is_about_tasks(constraints: tuple[Constraint, ...]) -> bool:
+def _depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
     return any(one.label == RUNNING_TAGS for each in constraints for one in (each, *each.others))
 
 
-def _beside(queued: QueuedJob, held: list[NodeReservation], free: Resources, end_s: float) -> Resources:
+def _free_beside_holds(queued: QueuedJob, held: list[NodeReservation], free: Resources, end_s: float) -> Resources:
     """Return what is left free on a node beside the better-ranked holds that the job would run into."""
     for each in held:
         if end_s > each.shadow_s and each.rank < queued.rank and each.job != queued.job:

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from scheduler.model.messages import GangMemberEnded
 
-GIVEN_UP_MAX = 1000
-MOST_LONGER = 4
+TIMED_OUT_MAX = 1000
+MAJORITY_WAIT_FACTOR = 4
 """How many times longer a gang is waited for if most of its members were reported in time."""
 
 
@@ -31,12 +31,12 @@ class EndingGangs:
     def __init__(self, gather_s: float) -> None:
         self._gather_s = gather_s
         self._gangs: dict[int, _Gang] = {}
-        self._given_up: dict[int, None] = {}
+        self._timed_out: dict[int, None] = {}
         self._since_s = -inf
         self.until_s = -inf
 
     def member_ended(self, now: float, ended: GangMemberEnded) -> None:
-        if ended.job in self._given_up:
+        if ended.job in self._timed_out:
             return
         if not self._gangs:
             self._since_s, self.until_s = now, now + self._gather_s
@@ -48,18 +48,18 @@ class EndingGangs:
     def should_wait(self, now: float) -> bool:
         """Whether to wait for a gang's members. A gang that did not end in time is never waited for again."""
         if self._gangs and now >= self.until_s:
-            self._give_up(now)
+            self._expire(now)
         return bool(self._gangs)
 
     def clear(self) -> None:
         self._gangs.clear()
-        self._given_up.clear()
+        self._timed_out.clear()
 
-    def _give_up(self, now: float) -> None:
-        self.until_s = self._since_s + MOST_LONGER * self._gather_s
+    def _expire(self, now: float) -> None:
+        self.until_s = self._since_s + MAJORITY_WAIT_FACTOR * self._gather_s
         for job, gang in list(self._gangs.items()):
             if now >= self.until_s or 2 * len(gang.ended) <= gang.members:
                 del self._gangs[job]
-                self._given_up[job] = None
-        while len(self._given_up) > GIVEN_UP_MAX:
-            del self._given_up[next(iter(self._given_up))]
+                self._timed_out[job] = None
+        while len(self._timed_out) > TIMED_OUT_MAX:
+            del self._timed_out[next(iter(self._timed_out))]

@@ -21,12 +21,12 @@ from scheduler.model.settings import Account, User
 from scheduler.settings.store import ClusterSettings
 
 RERANK_THRESHOLD = 0.01
-SLICE = 100
-MANY = 1000
+RERANK_BATCH_SIZE = 100
+ANCHOR_JOBS_MIN = 1000
 """With this many waiting jobs an owner keeps their ranks, and the jobs of others are ranked anew instead."""
-UNITS = 1 << 20
+UNITS_PER_CORE_S = 1 << 20
 """Charges are added up in such parts of a core second, as integers: so what is taken off again leaves nothing."""
-KNOWN_MAX = 10_000
+FACTOR_CACHE_MAX = 10_000
 Charge = tuple[str, str, float]
 Owner = tuple[str, str]
 """An account and a user of it."""
@@ -38,14 +38,14 @@ class FairShare:
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
         self._homes: dict[str, dict[Owner, int]] = {}
-        self._named: Counter[Owner] = Counter()
+        self._home_counts: Counter[Owner] = Counter()
         """How many homes know a charge of an owner."""
         self._accounts: dict[str, int] = {}
         self._users: dict[str, dict[str, int]] = {}
         self._total = 0
         self._shares: dict[str | None, int] = {}
         """The sums of shares: of all charged accounts (None), and of the charged users of each account."""
-        self._known: dict[Owner, float] = {}
+        self._factor_cache: dict[Owner, float] = {}
         self._waiting: dict[Owner, dict[int, None]] = {}
         self._ranked: dict[Owner, float] = {}
         self._stale: dict[int, None] = {}
@@ -65,7 +65,7 @@ class FairShare:
         """Take a home's charges in place of those it sent before."""
         old, new = self._homes.get(home, {}), dict[Owner, int]()
         for account, user, charge_s in charges:
-            new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS)
+            new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS_PER_CORE_S)
         self._homes[home] = new
         for owner, charge in new.items():
             self._charge(owner, charge - old.get(owner, 0), owner not in old)
@@ -77,32 +77,32 @@ class FairShare:
         """Take a home's charges in place of those that it sent before of the same owners; the others' stay."""
         known = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
-            charge, owner = round(charge_s * UNITS), (account, user)
+            charge, owner = round(charge_s * UNITS_PER_CORE_S), (account, user)
             self._charge(owner, charge - known.get(owner, 0), owner not in known)
             known[owner] = charge
         self._find_stale()
 
-    def _charge(self, owner: Owner, more: int, homes: int) -> None:
+    def _charge(self, owner: Owner, delta: int, homes: int) -> None:
         """Change an owner's charge, and the number of homes that charge it."""
         account, user = owner
         users = self._users.setdefault(account, {})
-        users[user] = users.get(user, 0) + more
-        self._accounts[account] = self._accounts.get(account, 0) + more
-        self._total += more
+        users[user] = users.get(user, 0) + delta
+        self._accounts[account] = self._accounts.get(account, 0) + delta
+        self._total += delta
         if homes:
             self._shares.clear()
-            self._named[owner] += homes
-            if not self._named[owner]:
-                del self._named[owner], users[user]
+            self._home_counts[owner] += homes
+            if not self._home_counts[owner]:
+                del self._home_counts[owner], users[user]
                 if not users:
                     del self._users[account], self._accounts[account]
 
     def _find_stale(self) -> None:
         """Find those whose factor moved beside the others'."""
-        self._known.clear()
-        most = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
-        if most is not None and len(self._waiting[most]) >= MANY:
-            self._shift = self.factor(*most) - self._ranked[most]
+        self._factor_cache.clear()
+        largest = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
+        if largest is not None and len(self._waiting[largest]) >= ANCHOR_JOBS_MIN:
+            self._shift = self.factor(*largest) - self._ranked[largest]
         else:
             self._shift = 0.0
         for owner, jobs in self._waiting.items():
@@ -134,7 +134,7 @@ class FairShare:
 
     def next_stale(self) -> list[int]:
         """Return the next slice of stale jobs, which are so no longer."""
-        jobs = list(islice(self._stale, SLICE)) if self._stale else []
+        jobs = list(islice(self._stale, RERANK_BATCH_SIZE)) if self._stale else []
         for job in jobs:
             del self._stale[job]
         return jobs
@@ -143,11 +143,11 @@ class FairShare:
 
     def factor(self, account: str, user: str) -> float:
         """Return how well this user is to be served, from 0 to 1. Remembered until anything about it changes."""
-        known = self._known.get((account, user))
+        known = self._factor_cache.get((account, user))
         if known is None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            known = self._known[account, user] = self._factor(account, user)
+            if len(self._factor_cache) >= FACTOR_CACHE_MAX:
+                self._factor_cache.clear()
+            known = self._factor_cache[account, user] = self._factor(account, user)
         return known
 
     def relative_factor(self, account: str, user: str) -> float:
@@ -163,10 +163,12 @@ class FairShare:
             self._shares[None] = sum(map(self._account_shares, self._accounts))
         if account not in self._shares:
             self._shares[account] = sum(map(self._user_shares, users))
-        own = self._user_shares(user)
-        of_account = (used / self._total) / (self._account_shares(account) / self._shares[None])
-        of_user = (users.get(user, 0) / used) / (own / (self._shares[account] + (0 if user in users else own)))
-        return float(2.0 ** -(of_account + of_user))
+        user_shares = self._user_shares(user)
+        account_ratio = (used / self._total) / (self._account_shares(account) / self._shares[None])
+        user_ratio = (users.get(user, 0) / used) / (
+            user_shares / (self._shares[account] + (0 if user in users else user_shares))
+        )
+        return float(2.0 ** -(account_ratio + user_ratio))
 
     def _account_shares(self, name: str) -> int:
         account = self._settings.get(Account, name)

@@ -16,28 +16,28 @@ from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import SLACK_S, HoldAck, HoldCapacity
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.queue.backfill import NodeReservation
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 RENEWALS = 3
 """Renewals within one time to live."""
 
 
-class _Sent(NamedTuple):
-    owner: str
+class _SentHold(NamedTuple):
+    home: str
     attempt: int
     reservation: NodeReservation
 
 
 @dataclass(slots=True)
-class _Message:
+class _HoldMessage:
     """The last message for a node about a job, until it is acknowledged."""
 
-    sent: _Sent
+    sent: _SentHold
     amount: Resources
     sequence: int
 
 
-class HoldSender(Part):
+class HoldSender(Component):
     """Sends the queue leader's holds to the nodes, and repeats them until each node acknowledges.
 
     `numbers` are the orders' too: an order with a higher number than a hold was given with that hold in mind.
@@ -45,8 +45,8 @@ class HoldSender(Part):
 
     def __init__(self, shared: Shared, numbers: Iterator[int]) -> None:
         super().__init__(shared)
-        self._sent: dict[tuple[str, int], _Sent] = {}
-        self._messages: dict[tuple[str, int], _Message] = {}
+        self._sent: dict[tuple[str, int], _SentHold] = {}
+        self._messages: dict[tuple[str, int], _HoldMessage] = {}
         self._numbers = numbers
         self._unacknowledged = self._retransmitter("hold_messages", self._send_pending, QUICK_RETRY_S)
         self.epoch = 0
@@ -66,18 +66,18 @@ class HoldSender(Part):
             self._unacknowledged.acknowledge(node, job)
 
     def update(
-        self, fx: Effects, holds: dict[str, list[NodeReservation]], owner_of: Callable[[int], tuple[str, int]]
+        self, fx: Effects, holds: dict[str, list[NodeReservation]], home_of: Callable[[int], tuple[str, int]]
     ) -> None:
         """Send what is new, larger, later or over. A shadow time that came nearer can wait for the renewal."""
-        wanted = _by_node_and_job(holds)
-        for node, job in [key for key in self._sent if key not in wanted]:
+        planned = _by_node_and_job(holds)
+        for node, job in [key for key in self._sent if key not in planned]:
             self._send(node, self._sent.pop((node, job)), NOTHING)
-        for (node, job), reservation in wanted.items():
+        for (node, job), reservation in planned.items():
             sent = self._sent.get((node, job))
-            if sent is not None and _is_known(sent.reservation, reservation):
+            if sent is not None and _is_up_to_date(sent.reservation, reservation):
                 continue
-            owner, attempt = owner_of(job)
-            sent = self._sent[(node, job)] = _Sent(owner, attempt, reservation)
+            home, attempt = home_of(job)
+            sent = self._sent[(node, job)] = _SentHold(home, attempt, reservation)
             self._send(node, sent, reservation.amount)
         if self._sent:
             self._timers.set_if_unset(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
@@ -103,8 +103,8 @@ class HoldSender(Part):
         """At the end of an event, before orders are sent: send what is due."""
         self._unacknowledged.flush(fx)
 
-    def _send(self, node: str, sent: _Sent, amount: Resources) -> None:
-        self._messages[(node, sent.reservation.job)] = _Message(sent, amount, next(self._numbers))
+    def _send(self, node: str, sent: _SentHold, amount: Resources) -> None:
+        self._messages[(node, sent.reservation.job)] = _HoldMessage(sent, amount, next(self._numbers))
         self._unacknowledged.send(node, sent.reservation.job)
 
     def _send_pending(self, fx: Effects, node: str, jobs: list[int]) -> None:
@@ -113,17 +113,17 @@ class HoldSender(Part):
             if message is None:
                 self._unacknowledged.acknowledge(node, job)
                 continue
-            owner, attempt, reservation = message.sent
+            home, attempt, reservation = message.sent
             in_s = max(0.0, reservation.shadow_s - fx.now)
             rank = tuple(reservation.rank)
-            fx.send(node, HoldCapacity(self.epoch, message.sequence, owner, job, attempt, rank, in_s, message.amount))
+            fx.send(node, HoldCapacity(self.epoch, message.sequence, home, job, attempt, rank, in_s, message.amount))
 
 
 def _by_node_and_job(holds: dict[str, list[NodeReservation]]) -> dict[tuple[str, int], NodeReservation]:
     return {(node, each.job): each for node, reservations in holds.items() for each in reservations}
 
 
-def _is_known(sent: NodeReservation, reservation: NodeReservation) -> bool:
+def _is_up_to_date(sent: NodeReservation, reservation: NodeReservation) -> bool:
     return (
         sent.amount == reservation.amount
         and sent.rank == reservation.rank

@@ -15,15 +15,15 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_meta_number
 from scheduler.model.actions import Publish
 from scheduler.model.config import SETTLE_S
-from scheduler.model.gossip import Leads, encode_gossip
+from scheduler.model.gossip import LeaderStatus, encode_gossip
 from scheduler.model.messages import (
+    DirectiveDeclined,
+    DirectiveProcessed,
     GangMemberEnded,
     HoldAck,
-    OrderAnswered,
-    OrderDeclined,
     PendingJob,
     PendingJobStatus,
-    PreemptAnswer,
+    PreemptResponse,
     QuotaUsage,
     QuotaUsageAck,
     SyncRequest,
@@ -32,20 +32,20 @@ from scheduler.model.messages import (
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.ending_gangs import EndingGangs
 from scheduler.queue.holds import HoldSender
-from scheduler.queue.placement_directives import PlacementOrders
+from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 ELECTION_DELAY_S = 0.5
 """The lowest node takes the leader's role after being lowest this long: less starts more short reigns."""
 
 POSITIONS_SENT_MAX = 100
-NUMBERS = 100_000
+NODE_NUMBER_RADIX = 100_000
 """More than there are node numbers: an epoch ends in its leader's."""
-LIVES = 1_000_000 * NUMBERS
+EPOCH_RADIX = 1_000_000 * NODE_NUMBER_RADIX
 """Of agents, told apart by the seconds at which they started."""
 RERANK = ("rerank", None)
 RERANK_PAUSE_S = 0.005
@@ -53,25 +53,25 @@ START_MOVED_S = 2.0
 """Homes are not sent an expected start again that moved by less."""
 
 
-class QueueLeader(Part):
+class QueueLeader(Component):
     """The machine of the role; does nothing while another node leads."""
 
     def __init__(self, shared: Shared, releases: ReleaseEstimates) -> None:
         super().__init__(shared)
-        self._life = (shared.boot_epoch * NUMBERS + shared.number) % LIVES
+        self._epoch_suffix = (shared.boot_epoch * NODE_NUMBER_RADIX + shared.number) % EPOCH_RADIX
         self._plan = BackfillPlan(shared.view, releases)
         self.waitlist = Waitlist(shared, self._plan.is_feasible)
-        self.orders = PlacementOrders(shared)
-        self._holds = HoldSender(shared, self.orders.numbers)
-        self.preemption = PreemptionPlanner(shared, self._plan, self.orders)
+        self.directives = PlacementDirectives(shared)
+        self._holds = HoldSender(shared, self.directives.numbers)
+        self.preemption = PreemptionPlanner(shared, self._plan, self.directives)
         self._pass = SchedulingPass(
-            shared, self.waitlist, self._plan, self.orders, self._holds, self.preemption, self._send_status
+            shared, self.waitlist, self._plan, self.directives, self._holds, self.preemption, self._send_status
         )
         self._seen_leader = shared.view.leader
         self._unsynced: dict[str, None] = {}
         self._sync_requests = self._retransmitter("sync_requests", self._send_sync_requests)
         self._changed = False
-        self._pass_set = False
+        self._pass_scheduled = False
         self._ending_gangs = EndingGangs(shared.config.gather_s)
         self._seen_version = -1
         self._published: tuple[int, int] | None = None
@@ -80,7 +80,7 @@ class QueueLeader(Part):
         self.epoch = 0
         self.epoch_seen = 0
         self._timers.handle(election=self.on_election_timer, sync_timeout=self.on_sync_timeout)
-        self._timers.handle(order_timeout=self.on_order_timeout, hold_renewal=self.on_hold_renewal_timer)
+        self._timers.handle(order_timeout=self.on_directive_timeout, hold_renewal=self.on_hold_renewal_timer)
         self._timers.handle(publish=self.on_publish_timer, preemption_retry=self.on_preemption_retry_timer)
         self._timers.handle(rerank=lambda _fx: None)  # it goes on at the end of the event
         self._timers.handle(scheduling_pass=self.on_pass_timer)
@@ -98,12 +98,16 @@ class QueueLeader(Part):
         return {job_id: due_s for job_id, due_s in planned if due_s < inf}
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether a change of what other nodes have free makes no difference here: we don't lead, or nobody waits."""
         if self._seen_leader != self._view.leader:
             return False
         return not self.leading or not (
-            self._changed or self._pass_set or self._unsynced or self.waitlist.shares.stale or not self._pass.at_rest
+            self._changed
+            or self._pass_scheduled
+            or self._unsynced
+            or self.waitlist.shares.stale
+            or not self._pass.is_idle
         )
 
     # --- taking and giving up the role
@@ -127,10 +131,10 @@ class QueueLeader(Part):
             self.waitlist.quotas.on_up(home)
             self._sync_requests.send(home, self.epoch)
 
-    def on_home_away(self, fx: Effects, home: str) -> None:
+    def on_home_unreachable(self, fx: Effects, home: str) -> None:
         """A home is out of reach: its jobs can't be served, so they hold nobody up."""
         self._unsynced.pop(home, None)
-        self.orders.on_home_away(home)
+        self.directives.on_home_unreachable(home)
         self._sync_requests.forget(home)
         for job_id in self.waitlist.of_home(home):
             self._remove(job_id)
@@ -156,8 +160,8 @@ class QueueLeader(Part):
     def _begin_epoch(self, fx: Effects) -> None:
         """Begin (anew) with an epoch above any seen and an empty queue; ask everyone what waits."""
         self._clear()
-        self.epoch = (self.epoch_seen // LIVES + 1) * LIVES + self._life
-        self.epoch_seen = self.orders.epoch = self._holds.epoch = self.epoch
+        self.epoch = (self.epoch_seen // EPOCH_RADIX + 1) * EPOCH_RADIX + self._epoch_suffix
+        self.epoch_seen = self.directives.epoch = self._holds.epoch = self.epoch
         put_meta_number(fx, "epoch", self.epoch)
         self._unsynced = {node.name: None for node in self._view.nodes() if node.alive}
         for home in self._unsynced:
@@ -173,9 +177,9 @@ class QueueLeader(Part):
 
     def _clear(self) -> None:
         self._timers.cancel(("scheduling_pass", None))
-        self._pass_set = False
+        self._pass_scheduled = False
         self._ending_gangs.clear()
-        self.orders.clear()
+        self.directives.clear()
         self.waitlist.clear()
         self.preemption.clear()
         self._plan.clear()
@@ -195,7 +199,7 @@ class QueueLeader(Part):
         if entry is None or (pending.boot_epoch, pending.version) >= (entry.pending.boot_epoch, entry.pending.version):
             if pending.wanted > 0:
                 for number in self.waitlist.enter(fx.now, home, pending, self.epoch):
-                    self.orders.acknowledge(home, number)
+                    self.directives.acknowledge(home, number)
             else:
                 self._remove(pending.job)
             self._changed = True
@@ -204,8 +208,8 @@ class QueueLeader(Part):
     def _remove(self, job_id: int) -> None:
         entry = self.waitlist.remove(job_id)
         if entry is not None:
-            for number in entry.orders:
-                self.orders.acknowledge(entry.home, number)
+            for number in entry.directives:
+                self.directives.acknowledge(entry.home, number)
             self.preemption.forget(job_id)
 
     def _send_status(self, fx: Effects, entry: WaitlistEntry) -> None:
@@ -222,7 +226,7 @@ class QueueLeader(Part):
             position,
             self.waitlist.waiting,
             self.waitlist.quota_of(job),
-            self.preemption.nodes_making_room(job),
+            self.preemption.preempting_node_count(job),
             max(0.0, start_s - fx.now) if start_s < inf else -1.0,
         )
         fx.send(home, status)
@@ -252,15 +256,15 @@ class QueueLeader(Part):
             self.waitlist.quotas.on_sync_done(home)
             self._changed = True
 
-    def on_order_declined(self, declined: OrderDeclined) -> None:
+    def on_directive_declined(self, declined: DirectiveDeclined) -> None:
         if self.leading and declined.epoch == self.epoch:
-            self.orders.declined(declined.go, declined.count)
+            self.directives.declined(declined.directive_id, declined.count)
             self._changed = True
 
-    def on_order_answered(self, node: str, answer: OrderAnswered) -> None:
+    def on_directive_processed(self, node: str, response: DirectiveProcessed) -> None:
         """A node answered for part of an order; its report, received just before, covers what it took."""
-        if self.leading and answer.epoch == self.epoch:
-            self.orders.answered(answer.go, node, answer.count)
+        if self.leading and response.epoch == self.epoch:
+            self.directives.on_processed(response.directive_id, node, response.count)
             self._changed = True
 
     def on_gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
@@ -268,18 +272,18 @@ class QueueLeader(Part):
         if not self.leading or not self.waitlist.queue:
             return
         self._ending_gangs.member_ended(fx.now, ended)
-        if self._pass_set and not self._ending_gangs.should_wait(fx.now):
+        if self._pass_scheduled and not self._ending_gangs.should_wait(fx.now):
             self._timers.cancel(("scheduling_pass", None))
             self.on_pass_timer(fx)
 
-    def on_order_timeout(self, fx: Effects, number: int) -> None:
+    def on_directive_timeout(self, fx: Effects, number: int) -> None:
         """An order had no effect for too long; its tasks and its capacity are offered again."""
-        order = self.orders.expire(number)
-        if order is None:
+        directive = self.directives.expire(number)
+        if directive is None:
             return
-        entry = self.waitlist.entries.get(order.job)
-        if entry is not None and entry.orders.pop(number, None) is not None:
-            self.waitlist.update_queue(order.job, entry)
+        entry = self.waitlist.entries.get(directive.job)
+        if entry is not None and entry.directives.pop(number, None) is not None:
+            self.waitlist.update_queue(directive.job, entry)
         self._changed = True
 
     def on_hold_ack(self, node: str, ack: HoldAck) -> None:
@@ -299,11 +303,11 @@ class QueueLeader(Part):
             return
         self._rerank(fx)
         # What this node has just taken counts twice until its own answer has come, which is the next event.
-        if not self._unsynced and not self._pass_set and not fx.tells(self._me):
+        if not self._unsynced and not self._pass_scheduled and not fx.has_items_for(self._me):
             self._run_or_wait(fx)
         self._holds.flush(fx)
         self.preemption.flush(fx)
-        self.orders.flush(fx)
+        self.directives.flush(fx)
         self._sync_requests.flush(fx)
         self._publish(fx)
 
@@ -318,15 +322,15 @@ class QueueLeader(Part):
         """Make a pass if anything changed; while a gang is ending, wait a moment until all its capacity is known."""
         changed = self._seen_version != self._view.version
         if changed and self.waitlist.queue and self._ending_gangs.should_wait(fx.now):
-            self._set_pass(self._ending_gangs.until_s)
+            self._schedule_pass(self._ending_gangs.until_s)
         elif changed or self._changed:
             self._changed = False
             if self._pass.run(fx):
-                self._set_pass(fx.now)
+                self._schedule_pass(fx.now)
             self._seen_version = self._view.version
 
-    def _set_pass(self, at_s: float) -> None:
-        self._pass_set = True
+    def _schedule_pass(self, at_s: float) -> None:
+        self._pass_scheduled = True
         self._timers.set(("scheduling_pass", None), at_s)
 
     def on_usage_charges(self, home: str, usage: UsageCharges) -> None:
@@ -335,11 +339,11 @@ class QueueLeader(Part):
             return
         self.waitlist.shares.on_usage_charges(home, usage.charges)
 
-    def on_preempt_answer(self, fx: Effects, node: str, answer: PreemptAnswer) -> None:
+    def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
         """A node preempts, or can't: then others may."""
-        if self.leading and answer.epoch == self.epoch:
-            self.preemption.on_preempt_answer(fx, node, answer)
-            self._changed = self._changed or not answer.enough
+        if self.leading and response.epoch == self.epoch:
+            self.preemption.on_preempt_response(fx, node, response)
+            self._changed = self._changed or not response.enough
 
     # --- publishing
 
@@ -350,7 +354,7 @@ class QueueLeader(Part):
     def on_pass_timer(self, fx: Effects) -> None:
         """Go on with a queue that was too long for one pass, or that waited for more capacity."""
         self._changed = True
-        self._pass_set = False
+        self._pass_scheduled = False
 
     def on_preemption_retry_timer(self, fx: Effects) -> None:
         """A job of a higher tier still waits: look again whether others can be preempted."""
@@ -370,20 +374,20 @@ class QueueLeader(Part):
         """
         if self._unsynced:
             return
-        if self._has_news():
+        if self._has_urgent_update():
             self._send_waiting(fx)
         if self.waitlist.waiting:
             self._timers.set_if_unset(("publish", None), fx.now + self._config.leader_publish_s)
 
-    def _has_news(self) -> bool:
+    def _has_urgent_update(self) -> bool:
         """Whether more has changed than how many wait."""
         old = self._published
         return old is None or old[0] != self.epoch or bool(old[1]) != bool(self.waitlist.waiting)
 
     def _send_waiting(self, fx: Effects) -> None:
-        load = not self._has_news()
+        load = not self._has_urgent_update()
         self._published = (self.epoch, self.waitlist.waiting)
-        fx.act(Publish("leader", encode_gossip(Leads(self.epoch, self.waitlist.waiting)), load))
+        fx.act(Publish("leader", encode_gossip(LeaderStatus(self.epoch, self.waitlist.waiting)), load))
 
     def _send_positions(self, fx: Effects) -> None:
         """Tell of the first jobs at once and of all others in turns, so that a long queue costs few messages."""

@@ -17,73 +17,73 @@ from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import PlaceGang, PlaceTasks
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import claim_key
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 
 @dataclass(slots=True)
-class Order:
+class Directive:
     """`places`: how many tasks of `request` each node has not answered for yet; `units` is as the job waits."""
 
     job: int
     units: int
     request: Resources
-    places: dict[str, int]
+    placements: dict[str, int]
     end_s: float
     home: str = ""
     message: PlaceTasks | PlaceGang | None = None
 
 
-class PlacementOrders(Part):
+class PlacementDirectives(Component):
     """Orders by number; numbers only grow within an epoch."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._orders: dict[int, Order] = {}
+        self._directives: dict[int, Directive] = {}
         self._messages = self._retransmitter("orders", self._send_pending, QUICK_RETRY_S, self._config.go_timeout_s / 5)
         self.numbers = count(1)
         self.epoch = 0
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, places: Mapping[str, int], estimate_s: float
+        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
     ) -> int:
         """Number an order, claim its capacity, and return the number."""
         number = next(self.numbers)
-        order = self._orders[number] = Order(job, units, request, dict(places), fx.now + estimate_s)
-        for node, tasks in order.places.items():
-            self._view.claim(self._key(number, node), node, request * tasks, order.end_s)
+        directive = self._directives[number] = Directive(job, units, request, dict(placements), fx.now + estimate_s)
+        for node, tasks in directive.placements.items():
+            self._view.claim(self._key(number, node), node, request * tasks, directive.end_s)
         self._timers.set(("order_timeout", number), fx.now + self._config.go_timeout_s)
         return number
 
-    def answered(self, number: int, node: str, tasks: int) -> None:
+    def on_processed(self, number: int, node: str, tasks: int) -> None:
         """A node answered for some tasks of an order: from now on its report counts them."""
-        order = self._orders.get(number)
-        if order is None or node not in order.places:
+        directive = self._directives.get(number)
+        if directive is None or node not in directive.placements:
             return
-        order.places[node] -= tasks
-        if order.places[node] > 0:
-            self._view.reduce_claim(self._key(number, node), order.request * order.places[node])
+        directive.placements[node] -= tasks
+        if directive.placements[node] > 0:
+            self._view.reduce_claim(self._key(number, node), directive.request * directive.placements[node])
         else:
-            del order.places[node]
+            del directive.placements[node]
             self._view.release(self._key(number, node))
 
     def declined(self, number: int, units: int) -> None:
         """A home had no use for part of an order: a gang's is for nothing then."""
-        order = self._orders.get(number)
-        if order is None:
+        directive = self._directives.get(number)
+        if directive is None:
             return
-        order.units -= units
-        for node in list(order.places):
-            self.answered(number, node, order.places[node] if order.units <= 0 else units)
+        directive.units -= units
+        for node in list(directive.placements):
+            self.on_processed(number, node, directive.placements[node] if directive.units <= 0 else units)
 
-    def expire(self, number: int) -> Order | None:
+    def expire(self, number: int) -> Directive | None:
         """An order had no effect for too long: give it up, and its claims with it."""
-        order = self._drop(number)
-        if order is not None:
-            self._messages.acknowledge(order.home, number)
-        return order
+        directive = self._drop(number)
+        if directive is not None:
+            self._messages.acknowledge(directive.home, number)
+        return directive
 
     def clear(self) -> None:
-        for number in list(self._orders):
+        for number in list(self._directives):
             self._drop(number)
         for node in self._view.nodes():
             self._messages.forget(node.name)
@@ -92,15 +92,15 @@ class PlacementOrders(Part):
 
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
         """Send an order at the end of the event, after the holds that it counts on."""
-        order = self._orders[number]
-        order.home, order.message = home, message
+        directive = self._directives[number]
+        directive.home, directive.message = home, message
         self._messages.send(home, number)
 
     def acknowledge(self, home: str, number: int) -> None:
         """The home has shown that it has the order, or its job waits no more."""
         self._messages.acknowledge(home, number)
 
-    def on_home_away(self, home: str) -> None:
+    def on_home_unreachable(self, home: str) -> None:
         """A home is out of reach: it is sent nothing more."""
         self._messages.forget(home)
 
@@ -109,19 +109,19 @@ class PlacementOrders(Part):
 
     # --- inside
 
-    def _drop(self, number: int) -> Order | None:
-        order = self._orders.pop(number, None)
-        if order is not None:
-            for node in order.places:
+    def _drop(self, number: int) -> Directive | None:
+        directive = self._directives.pop(number, None)
+        if directive is not None:
+            for node in directive.placements:
                 self._view.release(self._key(number, node))
             self._timers.cancel(("order_timeout", number))
-        return order
+        return directive
 
     def _send_pending(self, fx: Effects, home: str, numbers: list[int]) -> None:
         for number in numbers:
-            order = self._orders.get(number)
-            if order is not None and order.message is not None:
-                fx.send(home, order.message)
+            directive = self._directives.get(number)
+            if directive is not None and directive.message is not None:
+                fx.send(home, directive.message)
             else:
                 self._messages.acknowledge(home, number)
 

@@ -15,16 +15,16 @@ from math import inf
 
 from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
-from scheduler.model.messages import Preempt, PreemptAnswer
+from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_directives import PlacementOrders
-from scheduler.settings.shared import Part, Shared
+from scheduler.queue.placement_directives import PlacementDirectives
+from scheduler.settings.shared import Component, Shared
 
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 """How long a node may take to answer, and tasks to be gone after their grace."""
 PAUSE_S = 2.0
 """How long a node is left alone that could not preempt enough, and for how long a search in vain is not repeated."""
@@ -43,19 +43,19 @@ class _Preemption:
     until_s: float
 
 
-class PreemptionPlanner(Part):
+class PreemptionPlanner(Component):
     """Plans preemptions. Costs nothing while preemption is off, or the first job in the queue is of the lowest tier."""
 
-    def __init__(self, shared: Shared, plan: BackfillPlan, orders: PlacementOrders) -> None:
+    def __init__(self, shared: Shared, plan: BackfillPlan, directives: PlacementDirectives) -> None:
         super().__init__(shared)
         self._plan = plan
-        self._orders = orders
+        self._directives = directives
         self._preemptions: dict[int, _Preemption] = {}
         self._paused: dict[str, float] = {}
-        self._found_none: tuple[int, float] = 0, 0.0
-        self._asks = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
+        self._failed_search: tuple[int, float] = 0, 0.0
+        self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
 
-    def nodes_making_room(self, job: int) -> int:
+    def preempting_node_count(self, job: int) -> int:
         """Return on how many nodes others are preempted for a job."""
         preemption = self._preemptions.get(job)
         return sum(preemption.nodes.values()) if preemption is not None else 0
@@ -72,21 +72,21 @@ class PreemptionPlanner(Part):
         self._timers.set_if_unset(("preemption_retry", None), fx.now + PAUSE_S)
         patience_s = self._settings.preemption.patience_s
         soon = fx.now - patience_s < due_s <= fx.now + patience_s
-        job, until_s = self._found_none
+        job, until_s = self._failed_search
         if queued.job in self._preemptions or due_s == -inf or soon or (job == queued.job and fx.now < until_s):
             return False
         nodes = self._choose(queued, tier, count, fx.now)
         if not any(nodes.values()):
-            self._found_none = queued.job, fx.now + PAUSE_S
+            self._failed_search = queued.job, fx.now + PAUSE_S
             return False
-        number = next(self._orders.numbers)
-        self._preemptions[queued.job] = _Preemption(queued, number, nodes, fx.now, fx.now + ANSWER_S)
+        number = next(self._directives.numbers)
+        self._preemptions[queued.job] = _Preemption(queued, number, nodes, fx.now, fx.now + RESPONSE_TIMEOUT_S)
         self._plan.pin(queued.job, tuple(nodes), fx.now)
-        for node in [node for node, asked in nodes.items() if asked]:
-            self._asks.send(node, queued.job)
+        for node in [node for node, must_preempt in nodes.items() if must_preempt]:
+            self._requests.send(node, queued.job)
         return True
 
-    def ordered(self, job: int, node: str) -> None:
+    def on_placed(self, job: int, node: str) -> None:
         """A task of the job was ordered there: it has its capacity."""
         preemption = self._preemptions.get(job)
         if preemption is not None and node in preemption.nodes:
@@ -97,7 +97,7 @@ class PreemptionPlanner(Part):
         if preemption is not None:
             self._plan.pin(job, (), 0.0)
             for node in preemption.nodes:
-                self._asks.acknowledge(node, job)
+                self._requests.acknowledge(node, job)
 
     def clear(self) -> None:
         """The role is given up, or taken anew."""
@@ -106,24 +106,24 @@ class PreemptionPlanner(Part):
         self._paused.clear()
         self._timers.cancel(("preemption_retry", None))
 
-    def on_preempt_answer(self, fx: Effects, node: str, answer: PreemptAnswer) -> None:
+    def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
         """A node preempts enough, or can't."""
-        preemption = self._preemptions.get(answer.job)
-        if preemption is None or node not in preemption.nodes or answer.go != preemption.number:
+        preemption = self._preemptions.get(response.job)
+        if preemption is None or node not in preemption.nodes or response.directive_id != preemption.number:
             return
-        self._asks.acknowledge(node, answer.job)
-        if answer.enough:
-            preemption.until_s = max(preemption.until_s, fx.now + answer.within_s + ANSWER_S)
+        self._requests.acknowledge(node, response.job)
+        if response.enough:
+            preemption.until_s = max(preemption.until_s, fx.now + response.within_s + RESPONSE_TIMEOUT_S)
             return
-        self._paused[node] = fx.now + max(answer.within_s, PAUSE_S)
+        self._paused[node] = fx.now + max(response.within_s, PAUSE_S)
         if preemption.queued.eq_class.nodes:
-            self.forget(answer.job)
+            self.forget(response.job)
         else:
             self._drop_node(preemption, node)
 
     def flush(self, fx: Effects) -> None:
         """At the end of an event, after the holds were sent: send what is due."""
-        self._asks.flush(fx)
+        self._requests.flush(fx)
 
     # --- inside
 
@@ -136,7 +136,7 @@ class PreemptionPlanner(Part):
 
     def _drop_node(self, preemption: _Preemption, node: str) -> None:
         del preemption.nodes[node]
-        self._asks.acknowledge(node, preemption.queued.job)
+        self._requests.acknowledge(node, preemption.queued.job)
         if any(preemption.nodes.values()):
             self._plan.pin(preemption.queued.job, tuple(preemption.nodes), preemption.since_s)
         else:
@@ -152,8 +152,8 @@ class PreemptionPlanner(Part):
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}
-        most = needed if queued.eq_class.nodes else min(count, NODES_MAX)
-        return {name: key[0] >= 0 for key, name in sorted(candidates)[:most]}
+        limit = needed if queued.eq_class.nodes else min(count, NODES_MAX)
+        return {name: key[0] >= 0 for key, name in sorted(candidates)[:limit]}
 
     def _cost(self, queued: QueuedJob, tier: int, node: Node) -> tuple[int, int] | None:
         """Return (highest tier that has to end, CPU that is short); a tier of -1: it fits. None: not there."""
@@ -175,8 +175,8 @@ class PreemptionPlanner(Part):
         for job in jobs:
             preemption = self._preemptions.get(job)
             if preemption is None:
-                self._asks.acknowledge(node, job)
+                self._requests.acknowledge(node, job)
                 continue
             queued = preemption.queued
             tier = -int(queued.rank.order)
-            fx.send(node, Preempt(self._orders.epoch, preemption.number, job, tier, queued.eq_class.amount))
+            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, queued.eq_class.amount))

@@ -25,7 +25,7 @@ from scheduler.placement.fit import fits
 from scheduler.queue.rank import Rank
 
 HEAP_SLACK = 64
-LONG = 1000
+SORTED_LIST_MIN = 1000
 """With more ranks a list in blocks is faster than a plain one, in which each change moves half of them."""
 
 
@@ -63,7 +63,7 @@ class _JobGroup:
     def add(self, rank: Rank) -> None:
         if isinstance(self.members, list):
             insort(self.members, rank)
-            if len(self.members) > LONG:
+            if len(self.members) > SORTED_LIST_MIN:
                 self.members = SortedList(self.members)
         else:
             self.members.add(rank)
@@ -80,11 +80,11 @@ class PriorityQueue:
 
     def __init__(self) -> None:
         self._order: SortedList[Rank] = SortedList()
-        self._places: dict[int, tuple[Rank, _JobGroup]] = {}
+        self._entries: dict[int, tuple[Rank, _JobGroup]] = {}
         self._groups: dict[EquivalenceClass, _JobGroup] = {}
         self._sizes: SortedKeyList[_JobGroup] = SortedKeyList(key=lambda group: group.key)
         self._serial = 0
-        self._active_count = self._looks = 0
+        self._active_count = self._budget = 0
         self._heap: list[tuple[Rank, int, _JobGroup]] = []
         self._ages: list[tuple[float, int]] = []
         """A heap of since when jobs wait. The first is in the queue; others may be gone."""
@@ -93,7 +93,7 @@ class PriorityQueue:
         return len(self._order)
 
     def __contains__(self, job: object) -> bool:
-        return job in self._places
+        return job in self._entries
 
     def jobs(self) -> Iterator[int]:
         yield from (rank.job for rank in self._order)
@@ -103,8 +103,8 @@ class PriorityQueue:
 
     def position(self, job: int) -> int:
         """Return a job's place (0: next), -1 when it is not in the queue."""
-        place = self._places.get(job)
-        return int(self._order.index(place[0])) if place is not None else -1
+        entry = self._entries.get(job)
+        return int(self._order.index(entry[0])) if entry is not None else -1
 
     def oldest_since_s(self) -> float | None:
         """Return since when the job waits that waits longest; None when there is none."""
@@ -112,42 +112,42 @@ class PriorityQueue:
 
     def add(self, job: int, rank: Rank, eq_class: EquivalenceClass) -> None:
         """Put a job in, or move it; it is worth a try."""
-        place = self._places.get(job)
-        if place is not None:
-            if place[0] == rank and place[1].eq_class == eq_class:
+        entry = self._entries.get(job)
+        if entry is not None:
+            if entry[0] == rank and entry[1].eq_class == eq_class:
                 return
-            self._take_out(*place)
+            self._unlink(*entry)
         group = self._groups.get(eq_class)
         if group is None:
             self._serial += 1
             group = self._groups[eq_class] = _JobGroup(eq_class, self._serial)
             self._sizes.add(group)
         self._order.add(rank)
-        self._places[job] = (rank, group)
+        self._entries[job] = (rank, group)
         group.add(rank)
         self._activate(group)
-        if place is None or place[0].since_s != rank.since_s:
+        if entry is None or entry[0].since_s != rank.since_s:
             self._note_age(job, rank.since_s)
 
     def remove(self, job: int) -> None:
-        place = self._places.pop(job, None)
-        if place is not None:
-            self._take_out(*place)
-            self._skim_ages()
+        entry = self._entries.pop(job, None)
+        if entry is not None:
+            self._unlink(*entry)
+            self._drop_stale_ages()
 
     def _note_age(self, job: int, since_s: float) -> None:
-        if len(self._ages) > HEAP_SLACK + 2 * len(self._places):
-            self._ages = [(rank.since_s, each) for each, (rank, _) in self._places.items()]
+        if len(self._ages) > HEAP_SLACK + 2 * len(self._entries):
+            self._ages = [(rank.since_s, each) for each, (rank, _) in self._entries.items()]
             heapq.heapify(self._ages)
         else:
             heapq.heappush(self._ages, (since_s, job))
-        self._skim_ages()
+        self._drop_stale_ages()
 
-    def _skim_ages(self) -> None:
+    def _drop_stale_ages(self) -> None:
         while self._ages and not self._waits_since(*self._ages[0]):
             heapq.heappop(self._ages)
 
-    def _take_out(self, rank: Rank, group: _JobGroup) -> None:
+    def _unlink(self, rank: Rank, group: _JobGroup) -> None:
         self._order.remove(rank)
         group.remove(rank)
         if not group.members:
@@ -156,14 +156,14 @@ class PriorityQueue:
             self._deactivate(group)
 
     def _waits_since(self, since_s: float, job: int) -> bool:
-        place = self._places.get(job)
-        return place is not None and place[0].since_s == since_s
+        entry = self._entries.get(job)
+        return entry is not None and entry[0].since_s == since_s
 
     # --- what is worth a try
 
     def activate_fitting(self, free: Iterable[Resources]) -> None:
         """Free capacity grew to these amounts, each on a node: what could fit into one of them is worth a try."""
-        for largest in _largest(free):
+        for largest in _pareto_front(free):
             memory_bytes = largest.memory_bytes
             for group in self._sizes.irange_key(max_key=(largest.cpu_milli, self._serial)):
                 if group.memory_bytes > memory_bytes or group.active == group.members[0]:
@@ -175,9 +175,9 @@ class PriorityQueue:
     def has_active(self) -> bool:
         return self._active_count > 0
 
-    def begin_pass(self, looks: int) -> None:
+    def begin_pass(self, budget: int) -> None:
         """Begin a pass that may look at `looks` classes."""
-        self._looks = looks
+        self._budget = budget
 
     def next_active(self, largest: Resources) -> int | None:
         """Return the best-ranked job that is worth a try, and deactivate its class; None when there is none.
@@ -185,11 +185,11 @@ class PriorityQueue:
         What is larger than `largest` is deactivated without a try. After enough looks of a pass it is None, too.
         """
         cpu_milli, memory_bytes = largest.cpu_milli, largest.memory_bytes
-        while self._heap and self._looks > 0:
+        while self._heap and self._budget > 0:
             rank, _, group = heapq.heappop(self._heap)
             if group.active != rank:
                 continue
-            self._looks -= 1
+            self._budget -= 1
             self._deactivate(group)
             if group.members[0] != rank:
                 self._activate(group)
@@ -221,22 +221,22 @@ class PriorityQueue:
         group.active = None
 
 
-def _largest(free: Iterable[Resources]) -> list[Resources]:
+def _pareto_front(free: Iterable[Resources]) -> list[Resources]:
     """Drop the amounts that are no more than another one in every dimension."""
-    kept: list[Resources] = []
+    front: list[Resources] = []
     for amount in sorted(free, key=_by_size, reverse=True):
         if amount.cpu_milli <= 0:
             break
-        for other in kept:  # each with at least as much CPU
+        for other in front:  # each with at least as much CPU
             if amount.memory_bytes <= other.memory_bytes and _has_extras(other, amount.extra):
                 break
         else:
-            kept.append(amount)
-    return kept
+            front.append(amount)
+    return front
 
 
 _by_size = attrgetter("cpu_milli", "memory_bytes")
 
 
-def _has_extras(one: Resources, wanted: tuple[tuple[str, int], ...]) -> bool:
-    return one.extra == wanted or all(amount <= one.get(name) for name, amount in wanted)
+def _has_extras(available: Resources, extras: tuple[tuple[str, int], ...]) -> bool:
+    return available.extra == extras or all(amount <= available.get(name) for name, amount in extras)

@@ -23,16 +23,16 @@ class QuotaTracker:
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
         self._usage: dict[str, dict[str, tuple[tuple[int, int], Resources]]] = {}
-        self._doubted: dict[str, set[str]] = {}
-        self._ordered: dict[int, tuple[Draws, int]] = {}
+        self._unconfirmed: dict[str, set[str]] = {}
+        self._in_flight_by_job: dict[int, tuple[Draws, int]] = {}
         self._in_flight: dict[str, Resources] = {}
         self.version = 0
 
     def clear(self) -> None:
         """An epoch begins or ends: all is reported anew."""
         self._usage.clear()
-        self._doubted.clear()
-        self._ordered.clear()
+        self._unconfirmed.clear()
+        self._in_flight_by_job.clear()
         self._in_flight.clear()
         self.version += 1
 
@@ -44,26 +44,26 @@ class QuotaTracker:
 
     def on_up(self, home: str) -> None:
         """A home is back, maybe without knowing what it reported before: it is asked for everything."""
-        self._doubted[home] = {name for name, homes in self._usage.items() if home in homes}
+        self._unconfirmed[home] = {name for name, homes in self._usage.items() if home in homes}
 
     def on_sync_done(self, home: str) -> None:
         """It has reported everything: what it did not mention is not in use any more."""
-        for name in self._doubted.pop(home, ()):
+        for name in self._unconfirmed.pop(home, ()):
             if self._usage[name].pop(home, None) is not None:
                 self.version += 1
 
     def on_quota_usage(self, home: str, usage: QuotaUsage) -> None:
         """A home reports what its attempts use; a report older than the one known is ignored."""
         homes = self._usage.setdefault(usage.quota, {})
-        order = (usage.boot_epoch, usage.version)
-        self._doubted.get(home, set()).discard(usage.quota)
-        if home not in homes or homes[home][0] < order:
-            homes[home] = (order, usage.amount)
+        version = (usage.boot_epoch, usage.version)
+        self._unconfirmed.get(home, set()).discard(usage.quota)
+        if home not in homes or homes[home][0] < version:
+            homes[home] = (version, usage.amount)
             self.version += 1
 
     def set_in_flight(self, job: int, draws: Draws, units: int) -> None:
         """So many units (tasks, or whole gangs) of a job are ordered and not reported by its home yet."""
-        former = self._ordered.pop(job, ((), 0))
+        former = self._in_flight_by_job.pop(job, ((), 0))
         if former[1] > units:
             self.version += 1  # others may have what it gives back
         for old, sign in ((former, -1), ((draws, units), 1)):
@@ -71,7 +71,7 @@ class QuotaTracker:
                 in_flight = self._in_flight.get(name, Resources())
                 self._in_flight[name] = in_flight + amount * (sign * old[1])
         if draws and units:
-            self._ordered[job] = (draws, units)
+            self._in_flight_by_job[job] = (draws, units)
 
     def units_left(self, draws: Draws) -> int:
         """Return how many units more may start."""
@@ -90,8 +90,8 @@ class QuotaTracker:
             used = used + amount_used
         licence = name.startswith("licence/")
         units = [
-            (most - used.get(dimension)) // need
+            (maximum - used.get(dimension)) // need
             for dimension, need in amount.items()
-            if need and ((most := limit.get(dimension)) or licence)
+            if need and ((maximum := limit.get(dimension)) or licence)
         ]
         return max(0, min(units, default=UNBOUNDED))

@@ -16,10 +16,10 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 
-MEASURE_AGAIN_S = 600.0
+REMEASURE_S = 600.0
 
 
-class _Clock(NamedTuple):
+class _ClockOffset(NamedTuple):
     """Our clock less the node's, as a report of that life of the node showed it at `measured_s`."""
 
     boot_epoch: int
@@ -30,7 +30,7 @@ class _Clock(NamedTuple):
 class ReleaseEstimates:
     def __init__(self, view: ClusterView) -> None:
         self._view = view
-        self._clocks: dict[str, _Clock] = {}
+        self._clocks: dict[str, _ClockOffset] = {}
 
     def on_report(self, now: float, report: Report, *, pushed: bool) -> None:
         """A report came in: straight from its node (`pushed`), or by gossip, which may have had it for seconds."""
@@ -40,9 +40,9 @@ class ReleaseEstimates:
             known is None
             or known.boot_epoch != report.boot_epoch
             or offset_s < known.offset_s
-            or (pushed and now > known.measured_s + MEASURE_AGAIN_S)
+            or (pushed and now > known.measured_s + REMEASURE_S)
         ):
-            self._clocks[report.node] = _Clock(report.boot_epoch, offset_s, now)
+            self._clocks[report.node] = _ClockOffset(report.boot_epoch, offset_s, now)
 
     def forget(self, node: str) -> None:
         self._clocks.pop(node, None)

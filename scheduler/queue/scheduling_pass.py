@@ -17,21 +17,21 @@ from scheduler.placement.node import Node
 from scheduler.placement.reasons import backfilled_past, chosen_by_policy
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
 from scheduler.queue.holds import HoldSender
-from scheduler.queue.placement_directives import PlacementOrders
+from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 TRIES_PER_PASS = 1000
 """Most sizes of waiting jobs tried in one pass: bounds how long an agent is busy with it."""
 
-LOOKS_PER_TRY = 10
+SKIPS_PER_TRY = 10
 """How many sizes that fit nowhere a pass may skip for each that it tries."""
-UNREAD_MAX = 256
+CHANGED_NODES_MAX = 256
 """How many nodes' reports are left unread while no job waits."""
 
 
-class SchedulingPass(Part):
+class SchedulingPass(Component):
     """The passes of the queue leader. `send_status` tells a job's home the job's place in the queue."""
 
     def __init__(
@@ -39,7 +39,7 @@ class SchedulingPass(Part):
         shared: Shared,
         waitlist: Waitlist,
         plan: BackfillPlan,
-        orders: PlacementOrders,
+        directives: PlacementDirectives,
         holds: HoldSender,
         preemption: PreemptionPlanner,
         send_status: Callable[[Effects, WaitlistEntry], None],
@@ -47,45 +47,45 @@ class SchedulingPass(Part):
         super().__init__(shared)
         self._waitlist = waitlist
         self._plan = plan
-        self._orders = orders
+        self._directives = directives
         self._holds = holds
         self._preemption = preemption
         self._send_status = send_status
         self._grown: dict[str, Node] = {}
-        self._at_rest = False
+        self._idle = False
 
     def clear(self) -> None:
         self._grown.clear()
-        self._at_rest = False
+        self._idle = False
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether a pass would find nothing to do."""
-        return self._at_rest and self._waitlist.at_rest and len(self._view.changed) < UNREAD_MAX
+        return self._idle and self._waitlist.is_idle and len(self._view.changed) < CHANGED_NODES_MAX
 
     def run(self, fx: Effects) -> bool:
         """Place what can be placed; return whether something is left for another pass at once."""
-        if self.at_rest:
+        if self.is_idle:
             return False
         fx.count(Count.SCHEDULING_PASS)
         self._refresh()
         self._waitlist.retry_unschedulable()
-        more = self._place_first(fx)
+        more = self._place_head(fx)
         self._refresh()  # what was placed may move the reservation of the one behind
-        self._at_rest = not self._waitlist.queue
+        self._idle = not self._waitlist.queue
         if self._config.queue_policy == "fcfs" or more:
             return more
-        loosened = self._plan.reserve(fx.now, self._to_reserve())
+        holds_relaxed = self._plan.reserve(fx.now, self._to_reserve())
         if not self._waitlist.queue:
             self._grown.clear()
-            self._holds.update(fx, self._plan.holds, self._owner_of)
+            self._holds.update(fx, self._plan.holds, self._home_of)
             return False
         if self._try_preempt(fx):
-            loosened = self._plan.reserve(fx.now, self._to_reserve()) or loosened
+            holds_relaxed = self._plan.reserve(fx.now, self._to_reserve()) or holds_relaxed
         grown, self._grown = self._grown, {}
-        nodes = self._plan.free_nodes if loosened else grown
+        nodes = self._plan.free_nodes if holds_relaxed else grown
         self._waitlist.queue.activate_fitting([node.free for node in nodes.values()])
-        self._holds.update(fx, self._plan.holds, self._owner_of)
+        self._holds.update(fx, self._plan.holds, self._home_of)
         return self._backfill(fx)
 
     def _refresh(self) -> None:
@@ -94,7 +94,7 @@ class SchedulingPass(Part):
 
     # --- the first in the queue
 
-    def _place_first(self, fx: Effects) -> bool:
+    def _place_head(self, fx: Effects) -> bool:
         """Place jobs in order while there is capacity; return whether the pass has to end before that."""
         budget = self._config.order_batch
         while self._waitlist.queue and budget > 0:
@@ -105,7 +105,7 @@ class SchedulingPass(Part):
             if reservations and reservations[0].queued == entry.queued and not reservations[0].ready:
                 return False
             count = min(entry.remaining, budget, self._waitlist.quotas.units_left(entry.pending.draws))
-            placed = self._order(fx, entry, self._places_for_first(fx, entry.queued, count))
+            placed = self._issue(fx, entry, self._choose_for_head(fx, entry.queued, count))
             budget -= max(placed, 1)
             if placed < count and not placed and not self._plan.is_feasible(entry.queued.eq_class):
                 self._waitlist.mark_unschedulable(entry.queued.job)
@@ -113,12 +113,12 @@ class SchedulingPass(Part):
                 return False
         return bool(self._waitlist.queue)
 
-    def _places_for_first(self, fx: Effects, queued: QueuedJob, count: int) -> dict[str, int]:
+    def _choose_for_head(self, fx: Effects, queued: QueuedJob, count: int) -> dict[str, int]:
         """Return the places for the first job in the queue, for which no hold counts."""
-        wanted = queued.eq_class
-        if wanted.nodes:
+        eq_class = queued.eq_class
+        if eq_class.nodes:
             return self._plan.place(queued, 1, fx.now)
-        return self._view.place(wanted.amount, wanted.constraints, count, queued.job, queued.images)
+        return self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
 
     def _mark_over_quota(self, fx: Effects, entry: WaitlistEntry) -> bool:
         """Take a job with an exhausted quota out of the queue, and tell its home; return whether it has one."""
@@ -139,12 +139,12 @@ class SchedulingPass(Part):
             return False
         first = self._plan.reservations[0]
         entry = self._waitlist.entries[first.queued.job]
-        begun = self._preemption.try_preempt(fx, first.queued, entry.remaining, first.due_s)
-        if begun:
+        started = self._preemption.try_preempt(fx, first.queued, entry.remaining, first.due_s)
+        if started:
             self._send_status(fx, entry)
-        return begun
+        return started
 
-    def _owner_of(self, job_id: int) -> tuple[str, int]:
+    def _home_of(self, job_id: int) -> tuple[str, int]:
         entry = self._waitlist.entries[job_id]
         return entry.home, entry.pending.attempt
 
@@ -156,7 +156,7 @@ class SchedulingPass(Part):
         if not self._plan.free_nodes or not queue.has_active:
             return False
         largest = self._plan.largest_free()
-        queue.begin_pass(LOOKS_PER_TRY * TRIES_PER_PASS)
+        queue.begin_pass(SKIPS_PER_TRY * TRIES_PER_PASS)
         for _ in range(TRIES_PER_PASS):
             job_id = queue.next_active(largest)
             if job_id is None:
@@ -167,63 +167,63 @@ class SchedulingPass(Part):
                 continue
             units_left = self._waitlist.quotas.units_left(entry.pending.draws)
             count = min(entry.remaining, self._config.order_batch, units_left)
-            places = self._plan.place(entry.queued, count, fx.now)
-            if places:
-                self._order(fx, entry, places)
+            placements = self._plan.place(entry.queued, count, fx.now)
+            if placements:
+                self._issue(fx, entry, placements)
                 queue.activate(entry.queued.eq_class)
                 largest = self._plan.largest_free()
         return queue.has_active
 
     # --- orders
 
-    def _order(self, fx: Effects, entry: WaitlistEntry, places: dict[str, int]) -> int:
+    def _issue(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int]) -> int:
         """Order these places; return how many of what the job waits for (a gang waits as one) that is."""
-        if not places:
+        if not placements:
             return 0
-        reason = self._reason(entry, places)
+        reason = self._reason(entry, placements)
         if entry.queued.eq_class.nodes:
-            self._order_gang(fx, entry, places, reason)
+            self._issue_gang(fx, entry, placements, reason)
             placed = 1
         else:
-            for node, count in places.items():
-                self._order_tasks(fx, entry, node, count, reason)
-            placed = sum(places.values())
+            for node, count in placements.items():
+                self._issue_tasks(fx, entry, node, count, reason)
+            placed = sum(placements.values())
         self._plan.started(entry.queued.job)
         self._waitlist.update_queue(entry.queued.job, entry)
         return placed
 
-    def _reason(self, entry: WaitlistEntry, places: dict[str, int]) -> str:
+    def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
         """Say why these nodes were chosen, as the job leaves the queue."""
-        job, _, wanted, images = entry.queued
+        job, _, eq_class, images = entry.queued
         if entry.pending.wanted != 1:
             return ""
         first = self._waitlist.queue.first(1)[0]
-        if first != job or wanted.nodes:
-            others = [name for name in self._plan.considered if name not in places]
+        if first != job or eq_class.nodes:
+            others = [name for name in self._plan.considered if name not in placements]
             if first != job:
                 return backfilled_past(first, others)
         else:
-            others = self._view.runners_up(wanted.amount, wanted.constraints, job, images, places)
-        return chosen_by_policy(self._config.policy, others, wanted.constraints)
+            others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements)
+        return chosen_by_policy(self._config.policy, others, eq_class.constraints)
 
-    def _order_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
-        job, rank, wanted, _ = entry.queued
-        number = self._orders.issue(fx, job, count, wanted.amount, {node: count}, wanted.estimate_s)
-        self._ordered(entry, number, count, (node,))
-        message = PlaceTasks(self._orders.epoch, number, job, node, count, tuple(rank), reason)
-        self._orders.send(number, entry.home, message)
+    def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
+        job, rank, eq_class, _ = entry.queued
+        number = self._directives.issue(fx, job, count, eq_class.amount, {node: count}, eq_class.estimate_s)
+        self._record_directive(entry, number, count, (node,))
+        message = PlaceTasks(self._directives.epoch, number, job, node, count, tuple(rank), reason)
+        self._directives.send(number, entry.home, message)
 
-    def _order_gang(self, fx: Effects, entry: WaitlistEntry, places: dict[str, int], reason: str) -> None:
-        job, rank, wanted, _ = entry.queued
-        tasks = dict.fromkeys(places, entry.pending.per_node)
-        number = self._orders.issue(fx, job, 1, entry.pending.request, tasks, wanted.estimate_s)
-        self._ordered(entry, number, 1, tuple(places))
-        message = PlaceGang(self._orders.epoch, number, job, tuple(places), tuple(rank), reason)
-        self._orders.send(number, entry.home, message)
+    def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
+        job, rank, eq_class, _ = entry.queued
+        tasks = dict.fromkeys(placements, entry.pending.per_node)
+        number = self._directives.issue(fx, job, 1, entry.pending.request, tasks, eq_class.estimate_s)
+        self._record_directive(entry, number, 1, tuple(placements))
+        message = PlaceGang(self._directives.epoch, number, job, tuple(placements), tuple(rank), reason)
+        self._directives.send(number, entry.home, message)
 
-    def _ordered(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
+    def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
         """The job has its capacity there: nothing more is held for it, nor preempted."""
-        entry.orders[number] = units
+        entry.directives[number] = units
         for node in nodes:
             self._holds.started(entry.queued.job, node)
-            self._preemption.ordered(entry.queued.job, node)
+            self._preemption.on_placed(entry.queued.job, node)

@@ -18,7 +18,7 @@ from scheduler.queue.fair_share import RERANK_THRESHOLD, FairShare
 from scheduler.queue.priority_queue import EquivalenceClass, PriorityQueue, equivalence_class
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.queue.rank import Rank, rank
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 
 @dataclass(slots=True)
@@ -28,17 +28,17 @@ class WaitlistEntry:
     home: str
     pending: PendingJob
     queued: QueuedJob
-    orders: dict[int, int] = field(default_factory=dict)
+    directives: dict[int, int] = field(default_factory=dict)
     position_sent: int = -1
     start_sent_s: float = inf
 
     @property
     def remaining(self) -> int:
         """How many tasks (a gang is one) have neither a place nor an order on its way."""
-        return self.pending.wanted - sum(self.orders.values())
+        return self.pending.wanted - sum(self.directives.values())
 
 
-class Waitlist(Part):
+class Waitlist(Component):
     """`is_feasible`: whether the cluster could take a job of this class, were it empty."""
 
     def __init__(self, shared: Shared, is_feasible: Callable[[EquivalenceClass], bool]) -> None:
@@ -61,7 +61,7 @@ class Waitlist(Part):
         return len(self.entries) - len(self._unschedulable) - len(self._over_quota)
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the queue is empty, and nothing has changed that would bring a job back."""
         return (
             not self.queue
@@ -110,12 +110,16 @@ class Waitlist(Part):
             if entry.queued.eq_class != queued.eq_class:  # the job was changed: it may be schedulable
                 self._unschedulable.pop(pending.job, None)
             entry.pending, entry.queued = pending, queued
-        seen = [number for number in entry.orders if number <= pending.go_seen] if pending.epoch == epoch else []
-        for number in seen:
-            del entry.orders[number]
+        acknowledged = (
+            [number for number in entry.directives if number <= pending.last_directive_id]
+            if pending.epoch == epoch
+            else []
+        )
+        for number in acknowledged:
+            del entry.directives[number]
         self.shares.enter(pending.account, pending.owner, pending.job)
         self.update_queue(pending.job, entry)
-        return seen
+        return acknowledged
 
     def remove(self, job_id: int) -> WaitlistEntry | None:
         entry = self.entries.pop(job_id, None)
@@ -146,12 +150,12 @@ class Waitlist(Part):
 
         A pass before that would see a different first job each time, and hold capacity for it.
         """
-        notable_s = RERANK_THRESHOLD * self._settings.ranking.share_s
+        threshold_s = RERANK_THRESHOLD * self._settings.ranking.share_s
         for job_id in self.shares.next_stale():
             entry = self.entries[job_id]
             old = entry.queued.rank
             new = self._rank(entry.pending, old.since_s)
-            if abs(new.score - old.score) > notable_s:
+            if abs(new.score - old.score) > threshold_s:
                 entry.queued = entry.queued._replace(rank=new)
                 self.update_queue(job_id, entry)
                 self._moved = True
@@ -162,7 +166,7 @@ class Waitlist(Part):
 
     def update_queue(self, job_id: int, entry: WaitlistEntry) -> None:
         """Put a job in the queue while some of its tasks have no order, unless it is unschedulable or over a quota."""
-        self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.orders.values()))
+        self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.directives.values()))
         if entry.remaining <= 0:
             self.queue.remove(job_id)
             self._over_quota.pop(job_id, None)

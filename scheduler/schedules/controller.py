@@ -18,37 +18,37 @@ from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
-from scheduler.core.records import META, MOMENT, Rows
+from scheduler.core.records import META, VOTE, Rows
 from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
-from scheduler.model.messages import BATCH_MAX, VoteAsked, Voted
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.messages import BATCH_MAX, VoteRequest, VoteResponse
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.schedule import (
-    RUNS_KEPT,
+    RUN_HISTORY_MAX,
     Missed,
     Overlap,
     Run,
     Schedule,
+    parse_run_key,
     run_key,
-    run_of,
 )
 from scheduler.model.spec.queueing import After, Dependency
-from scheduler.schedules.times import Times
+from scheduler.schedules.times import ScheduleTimes
 from scheduler.services.definitions import SCHEDULE_KIND, Definitions
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
 
-ASK_AGAIN_S = 1.0
-LOOK_S = 60.0
+VOTE_RETRY_S = 1.0
+RECHECK_S = 60.0
 """So often the next moment is looked for anew, for wall clocks may be set."""
 LATE_S = 60.0
 """A run that could not start for so long has missed its moment."""
-WRONG_S = 86_400.0
+CLOCK_ERROR_S = 86_400.0
 """A moment that lies so far ahead was decided on by a clock that was wrong."""
 ROUNDS_MAX = 4
-SETTLES_S = 0.5
+STARTUP_DELAY_S = 0.5
 """After its start a home learns which numbers its jobs may have, if its ledger was damaged."""
 
 
@@ -64,13 +64,13 @@ class Ballot:
     """A moment for which this node asks for votes; `jobs` are earlier runs that still go."""
 
     unix_s: int
-    begun_s: float
-    ask_s: float
+    started_s: float
+    next_request_s: float
     votes: dict[str, bool] = field(default_factory=dict)
     jobs: dict[int, None] = field(default_factory=dict)
 
 
-class ScheduleController(Part):
+class ScheduleController(Component):
     """The controller on one node."""
 
     def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor) -> None:
@@ -82,21 +82,21 @@ class ScheduleController(Part):
         self._ballots: dict[str, Ballot] = {}
         self._runs: dict[str, dict[int, int]] = {}
         """The unfinished runs that are jobs of this home, with their moments."""
-        self._touched: dict[str, None] = {}
+        self._dirty: dict[str, None] = {}
         self._manual_unix_s = 0
         self._manual_runs: Counter[str] = Counter()
         """How often each schedule was started manually in the second `_manual_unix_s`."""
         self._settled_s = 0.0
-        self._timers.handle(schedule=self.on_timer, schedule_keeper=self.definitions.succeed)
+        self._timers.handle(schedule=self.on_timer, schedule_keeper=self.definitions.take_over)
 
     def restore(self, fx: Effects, rows: Rows, jobs: Iterable[Job]) -> None:
         """Go on with what the ledger remembers."""
-        self._settled_s = fx.now + SETTLES_S
+        self._settled_s = fx.now + STARTUP_DELAY_S
         for key, row in rows.get(META, {}).items():
-            if key.startswith(MOMENT):
-                self._votes[key.removeprefix(MOMENT)] = msgspec.msgpack.decode(row, type=Vote)
+            if key.startswith(VOTE):
+                self._votes[key.removeprefix(VOTE)] = msgspec.msgpack.decode(row, type=Vote)
         for job in jobs:
-            self._follow(job)
+            self._track_run(job)
         self.definitions.restore(fx, rows)
 
     # --- what happens
@@ -104,28 +104,28 @@ class ScheduleController(Part):
     def on_job(self, job_id: int) -> None:
         """A job of this home changed."""
         job = self._jobs.get(job_id)
-        if job is not None and (key := self._follow(job)) and job.finished:
-            self._touched[key] = None
+        if job is not None and (key := self._track_run(job)) and job.finished:
+            self._dirty[key] = None
 
     def on_timer(self, fx: Effects, key: str) -> None:
         """A moment has come, or votes are missing."""
-        self._touched[key] = None
+        self._dirty[key] = None
 
     def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
         """Review the schedules of users who were suspended or resumed. As after a pause, missed runs are dropped."""
         for schedule in self.definitions.all():
             if schedule.owner in users:
-                self._touched[schedule.key] = None
+                self._dirty[schedule.key] = None
                 if schedule.keeper == self._me and schedule.owner not in self._job_policy.suspended:
                     done = max(schedule.done, int(self._wall.unix_s(fx.now)))
-                    self.definitions.write(fx, schedule.key, replace(schedule, done=done), noted=True)
+                    self.definitions.write(fx, schedule.key, replace(schedule, done=done), status_only=True)
 
-    def on_vote_asked(self, fx: Effects, keeper: str, asked: VoteAsked) -> None:
+    def on_vote_request(self, fx: Effects, controller: str, request: VoteRequest) -> None:
         """Vote, unless this node does not know the schedule yet, or for it that moment is far from now."""
-        key = asked.schedule
-        if key in self._votes and asked.unix_s < self._wall.unix_s(fx.now) + LATE_S:
-            granted = self._vote(fx, key, Vote(asked.unix_s, keeper))
-            fx.send(keeper, Voted(key, asked.unix_s, granted, self._going(key)))
+        key = request.schedule
+        if key in self._votes and request.unix_s < self._wall.unix_s(fx.now) + LATE_S:
+            granted = self._vote(fx, key, Vote(request.unix_s, controller))
+            fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
     def on_older_ledger(self, fx: Effects) -> None:
         """It may have lost this node's last votes: there are no more for moments that have come."""
@@ -133,22 +133,22 @@ class ScheduleController(Part):
         for key in tuple(self._votes):
             self._vote(fx, key, now)
 
-    def on_voted(self, node: str, vote: Voted) -> None:
+    def on_voted(self, node: str, vote: VoteResponse) -> None:
         """Another node voted."""
         ballot = self._ballots.get(vote.schedule)
         if ballot is not None and ballot.unix_s == vote.unix_s:
             ballot.votes[node] = vote.granted
             ballot.jobs.update(dict.fromkeys(vote.jobs))
-            self._touched[vote.schedule] = None
+            self._dirty[vote.schedule] = None
 
     def flush(self, fx: Effects) -> None:
         """At the end of an event: do what is due."""
         for _ in range(ROUNDS_MAX):
-            keys = {**self.definitions.changed, **self._touched}
+            keys = {**self.definitions.changed, **self._dirty}
             self.definitions.changed.clear()
-            self._touched.clear()
+            self._dirty.clear()
             for key in keys:
-                self._review(fx, key)
+                self._reconcile(fx, key)
             if not keys:
                 break
         self.definitions.flush(fx)
@@ -172,10 +172,11 @@ class ScheduleController(Part):
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
             known = [job for each in running if (job := self._jobs.get(each)) is not None]
-            waits = next((job.id for job in known if job.waiting), 0)
-            if waits or schedule.overlap is Overlap.SKIP:
+            pending_job = next((job.id for job in known if job.waiting), 0)
+            if pending_job or schedule.overlap is Overlap.SKIP:
                 return Run(
-                    unix_s, why=f"job {waits} is still pending" if waits else f"job {running[-1]} is still running"
+                    unix_s,
+                    why=f"job {pending_job} is still pending" if pending_job else f"job {running[-1]} is still running",
                 )
             after = (*spec.queueing.after, *(Dependency(After.ANY, each) for each in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
@@ -189,9 +190,9 @@ class ScheduleController(Part):
 
     # --- inside
 
-    def _follow(self, job: Job) -> str:
+    def _track_run(self, job: Job) -> str:
         """Remember an unfinished run; return the key of its schedule, "" if the job is no run."""
-        name, unix_s = run_of(job.record.key)
+        name, unix_s = parse_run_key(job.record.key)
         if not name:
             return ""
         key = f"{job.record.owner}/{name}"
@@ -204,7 +205,7 @@ class ScheduleController(Part):
             del self._runs[key]
         return key
 
-    def _going(self, key: str) -> tuple[int, ...]:
+    def _active_runs(self, key: str) -> tuple[int, ...]:
         """Return the unfinished runs of this home, and those that this node has of homes that are away."""
         held = (each.allocation for each in self._executor.allocations().values() if each.result is None)
         schedule = self.definitions.get(key)
@@ -217,101 +218,107 @@ class ScheduleController(Part):
     def _vote(self, fx: Effects, key: str, vote: Vote) -> bool:
         """Vote for a keeper, if this node has voted for no other, and on no later moment."""
         old = self._votes.get(key)
-        if old is not None and old.unix_s > self._wall.unix_s(fx.now) + WRONG_S:
+        if old is not None and old.unix_s > self._wall.unix_s(fx.now) + CLOCK_ERROR_S:
             old = None
         if old is not None and old != vote and (old.unix_s, bool(vote.node)) >= (vote.unix_s, True):
             return False
         if old != vote:
             self._votes[key] = vote
-            fx.put(META, MOMENT + key, msgspec.msgpack.encode(vote))
+            fx.put(META, VOTE + key, msgspec.msgpack.encode(vote))
         return True
 
-    def _review(self, fx: Effects, key: str) -> None:
+    def _reconcile(self, fx: Effects, key: str) -> None:
         schedule, unix_s = self.definitions.get(key), self._wall.unix_s(fx.now)
         if schedule is None:
             self._ballots.pop(key, None)
             if self._votes.pop(key, None) is not None:
-                fx.delete(META, MOMENT + key)
+                fx.delete(META, VOTE + key)
             return
         if key not in self._votes:
             # This node may have voted on earlier moments, and have lost its ledger since.
             self._vote(fx, key, Vote(int(unix_s)))
-        runs = tuple(map(self._with_end, schedule.runs))
+        runs = tuple(map(self._with_final_state, schedule.runs))
         if runs != schedule.runs:
             schedule = replace(schedule, runs=runs)
-            self.definitions.write(fx, key, schedule, noted=True)
+            self.definitions.write(fx, key, schedule, status_only=True)
         if schedule.overlap is Overlap.REPLACE:
             newest = max(((each.unix_s, each.job) for each in schedule.runs if each.job), default=(0, 0))
-            self._jobs.end(fx, *(id_ for id_, moment in self._runs.get(key, {}).items() if (moment, id_) < newest))
+            self._jobs.cancel_unfinished(
+                fx, *(id_ for id_, scheduled_time in self._runs.get(key, {}).items() if (scheduled_time, id_) < newest)
+            )
         paused = schedule.paused or schedule.owner in self._job_policy.suspended
-        if schedule.keeper == self._me and not paused and self.definitions.can_keep(self._me):
-            self._look(fx, schedule, unix_s)
+        if schedule.keeper == self._me and not paused and self.definitions.can_control(self._me):
+            self._check_due(fx, schedule, unix_s)
         else:
             self._ballots.pop(key, None)
-            self.definitions.await_keeper(fx, schedule)
+            self.definitions.schedule_failover(fx, schedule)
 
-    def _with_end(self, run: Run) -> Run:
+    def _with_final_state(self, run: Run) -> Run:
         """Return a run with the state in which it ended, if it was a job of this home."""
         job = self._jobs.get(run.job) if run.job and not run.state else None
         return replace(run, state=job.state.value) if job is not None and job.finished else run
 
-    def _look(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:
+    def _check_due(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:
         """Whether a moment has come."""
-        key, times = schedule.key, Times(schedule.every, schedule.timezone, schedule.born)
+        key, times = schedule.key, ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         # What a clock that was wrong by more has decided does not count.
-        moment = times.last(unix_s, schedule.done if schedule.done < unix_s + WRONG_S else 0)
-        if moment and fx.now < self._settled_s:
+        scheduled_time = times.last(unix_s, schedule.done if schedule.done < unix_s + CLOCK_ERROR_S else 0)
+        if scheduled_time and fx.now < self._settled_s:
             self._timers.set(("schedule", key), self._settled_s)
-        elif not moment:
+        elif not scheduled_time:
             self._ballots.pop(key, None)
             if following := times.next(unix_s):
                 at_s = self._wall.to_monotonic(following) + 0.001
-                self._timers.set(("schedule", key), min(at_s, fx.now + LOOK_S))
-        elif schedule.missed is Missed.NONE and unix_s > moment + LATE_S:
-            self._decide(fx, schedule, Run(moment, why="no node could start it in time"))
+                self._timers.set(("schedule", key), min(at_s, fx.now + RECHECK_S))
+        elif schedule.missed is Missed.NONE and unix_s > scheduled_time + LATE_S:
+            self._record_outcome(fx, schedule, Run(scheduled_time, why="no node could start it in time"))
         else:
-            self._poll(fx, schedule, moment)
+            self._collect_votes(fx, schedule, scheduled_time)
 
-    def _poll(self, fx: Effects, schedule: Schedule, moment: int) -> None:
+    def _collect_votes(self, fx: Effects, schedule: Schedule, scheduled_time: int) -> None:
         """Start the run for this moment once more than half of the nodes have voted for it."""
         key, me = schedule.key, self._me
         ballot = self._ballots.get(key)
-        if ballot is None or ballot.unix_s != moment:
-            ballot = self._ballots[key] = Ballot(moment, fx.now, fx.now)
-        ballot.votes[me] = self._vote(fx, key, Vote(moment, me))
+        if ballot is None or ballot.unix_s != scheduled_time:
+            ballot = self._ballots[key] = Ballot(scheduled_time, fx.now, fx.now)
+        ballot.votes[me] = self._vote(fx, key, Vote(scheduled_time, me))
         silent = [each for each in self.definitions.peers() if each not in ballot.votes]
-        if fx.now >= ballot.ask_s:
-            ballot.ask_s = fx.now + ASK_AGAIN_S
+        if fx.now >= ballot.next_request_s:
+            ballot.next_request_s = fx.now + VOTE_RETRY_S
             for node in silent:
-                fx.send(node, VoteAsked(key, moment))
+                fx.send(node, VoteRequest(key, scheduled_time))
         voters = self._voters(fx.now)
         needed = voters // 2 + 1
         granted = sum(ballot.votes.values())
         if not ballot.votes[me] or len(ballot.votes) - granted > voters - needed:
-            self._decide(fx, schedule, Run(moment, why="an unreachable node may already have started it"))
-        elif granted >= needed and (not silent or fx.now >= ballot.begun_s + ASK_AGAIN_S):
-            self._vote(fx, key, Vote(moment))
-            self._decide(fx, schedule, self.start(fx, schedule, moment, (*ballot.jobs, *self._going(key))))
+            self._record_outcome(
+                fx, schedule, Run(scheduled_time, why="an unreachable node may already have started it")
+            )
+        elif granted >= needed and (not silent or fx.now >= ballot.started_s + VOTE_RETRY_S):
+            self._vote(fx, key, Vote(scheduled_time))
+            self._record_outcome(
+                fx, schedule, self.start(fx, schedule, scheduled_time, (*ballot.jobs, *self._active_runs(key)))
+            )
         else:
-            self._timers.set(("schedule", key), ballot.ask_s)
+            self._timers.set(("schedule", key), ballot.next_request_s)
 
     def _voters(self, now: float) -> int:
         """How many nodes there are: those out of reach count, and earlier releases don't."""
-        return len({node.name for node in self._view.nodes()} - self.definitions.strange(now))
+        return len({node.name for node in self._view.nodes()} - self.definitions.legacy_nodes(now))
 
-    def _decide(self, fx: Effects, schedule: Schedule, run: Run) -> None:
+    def _record_outcome(self, fx: Effects, schedule: Schedule, run: Run) -> None:
         """Nothing more is to become of this moment."""
-        first = Times(schedule.every, schedule.timezone, schedule.born).next(schedule.done)
+        first = ScheduleTimes(schedule.every, schedule.timezone, schedule.born).next(schedule.done)
         if first < run.unix_s:
-            self.tell(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"missed its runs since {format_time(first)}")
+            self.emit_event(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"missed its runs since {format_time(first)}")
         if not run.job:
             text = f"skipped the run at {format_time(run.unix_s)}"
-            self.tell(fx, schedule, NoticeKind.SCHEDULE_SKIPPED, phrase(text, run.why))
+            self.emit_event(fx, schedule, NoticeKind.SCHEDULE_SKIPPED, format_notice_text(text, run.why))
         self._ballots.pop(schedule.key, None)
-        runs = (*schedule.runs, run)[-RUNS_KEPT:]
-        self.definitions.write(fx, schedule.key, replace(schedule, done=run.unix_s, runs=runs), noted=True)
+        runs = (*schedule.runs, run)[-RUN_HISTORY_MAX:]
+        self.definitions.write(fx, schedule.key, replace(schedule, done=run.unix_s, runs=runs), status_only=True)
 
     @staticmethod
-    def tell(fx: Effects, schedule: Schedule, kind: NoticeKind, text: str, by: str = "") -> None:
+    def emit_event(fx: Effects, schedule: Schedule, kind: NoticeKind, text: str, by: str = "") -> None:
         """Tell what happened to a schedule."""
-        fx.tell(Notice(kind, text, owner=schedule.owner, service=schedule.name, by=by))
+        fx.notify(Notice(kind, text, owner=schedule.owner, service=schedule.name, by=by))

@@ -12,27 +12,27 @@ from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
-from scheduler.model.errors import ForOperators, NotPossible
-from scheduler.model.events import ScheduleStep, SetSchedule, SteerSchedule, SubmitJob
+from scheduler.model.errors import OperationNotAllowed, OperatorRequired
+from scheduler.model.events import ControlSchedule, ScheduleStep, SetSchedule, SubmitJob
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import NoticeKind
-from scheduler.model.schedule import RUNS_KEPT, Schedule, ScheduleView
+from scheduler.model.schedule import RUN_HISTORY_MAX, Schedule, ScheduleView
 from scheduler.model.spec.part import require
 from scheduler.model.validate import validate
 from scheduler.schedules.controller import ScheduleController
-from scheduler.schedules.times import Times, canonical
+from scheduler.schedules.times import ScheduleTimes, canonical
 from scheduler.settings.job_policy import OWNER_SUSPENDED
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 BYTES_MAX = 256 << 10
 TEXT_MAX = 200
 LATE_S = 3.0
 """A run that is due starts within this time, if its keeper reaches enough nodes."""
-AHEAD = 10
+VERSIONS_AHEAD = 10
 _STARTING_STEPS = (ScheduleStep.RESUME, ScheduleStep.RUN)
 
 
-class ScheduleRequests(Part):
+class ScheduleRequests(Component):
     """`check` raises what a submission would."""
 
     def __init__(self, shared: Shared, controller: ScheduleController, check: Callable[[SubmitJob], JobSpec]) -> None:
@@ -43,20 +43,23 @@ class ScheduleRequests(Part):
 
     def on_set(self, fx: Effects, event: SetSchedule) -> ScheduleView:
         """Have a job run at these times from now on; raises InvalidSpec, Overloaded with nothing changed."""
-        wanted, unix_s = event.schedule, int(event.unix_s)
-        old = self._definitions.get(wanted.key)
-        validate(replace(wanted.spec, name=wanted.name))
-        require(len(wanted.every) <= TEXT_MAX, "every", wanted.every[:TEXT_MAX], f"Use at most {TEXT_MAX} characters.")
-        wanted = replace(wanted, every=canonical(wanted.every))
+        requested, unix_s = event.schedule, int(event.unix_s)
+        old = self._definitions.get(requested.key)
+        validate(replace(requested.spec, name=requested.name))
+        require(
+            len(requested.every) <= TEXT_MAX, "every", requested.every[:TEXT_MAX], f"Use at most {TEXT_MAX} characters."
+        )
+        requested = replace(requested, every=canonical(requested.every))
         if old is not None and old.paused_by_operator:
-            wanted = replace(wanted, paused=True, paused_by_operator=True)
+            requested = replace(requested, paused=True, paused_by_operator=True)
         if old is not None and event.new:
-            raise NotPossible(
-                f"Schedule {wanted.name} already exists. Pass its name explicitly to update it, or choose another name."
+            raise OperationNotAllowed(
+                f"Schedule {requested.name} already exists. Pass its name explicitly to update it, or choose another "
+                "name."
             )
-        same = old is not None and (old.every, old.timezone) == (wanted.every, wanted.timezone)
+        same = old is not None and (old.every, old.timezone) == (requested.every, requested.timezone)
         new = replace(
-            wanted,
+            requested,
             born=old.born if old is not None and same else unix_s,
             keeper=old.keeper if old is not None else self._me,
             done=max(unix_s, old.done if old is not None else 0),
@@ -76,29 +79,29 @@ class ScheduleRequests(Part):
             f"{size} bytes",
             f"A scheduled job may be at most {BYTES_MAX} bytes, including its script and environment.",
         )
-        times = Times(new.every, new.timezone, new.born)
+        times = ScheduleTimes(new.every, new.timezone, new.born)
         if event.test:
             return ScheduleView(new, times.next(unix_s))
-        self._definitions.write(fx, new.key, new, AHEAD)
+        self._definitions.write(fx, new.key, new, VERSIONS_AHEAD)
         text = f"set to run every {new.every} ({new.timezone})"
-        self._controller.tell(fx, new, NoticeKind.SCHEDULE_CHANGED, text, event.by)
+        self._controller.emit_event(fx, new, NoticeKind.SCHEDULE_CHANGED, text, event.by)
         return self.view(new.key, event.unix_s)
 
-    def on_steer(self, fx: Effects, event: SteerSchedule) -> ScheduleView:
+    def on_control(self, fx: Effects, event: ControlSchedule) -> ScheduleView:
         """Pause a schedule, resume it, run it now or remove it; its jobs are left alone."""
-        schedule = self._definitions.known(event.key)
+        schedule = self._definitions.require(event.key)
         if schedule.paused_by_operator and not event.operator and event.step in _STARTING_STEPS:
-            raise ForOperators(f"schedule {schedule.name} was paused by an operator; ask an operator to resume it")
+            raise OperatorRequired(f"schedule {schedule.name} was paused by an operator; ask an operator to resume it")
         match event.step:
             case ScheduleStep.RUN:
                 run = self._controller.start_manually(fx, schedule, int(event.unix_s))
                 if not run.job:
-                    raise NotPossible(f"Cannot run schedule {schedule.name}: {run.why}")
-                new = replace(schedule, runs=(*schedule.runs, run)[-RUNS_KEPT:])
+                    raise OperationNotAllowed(f"Cannot run schedule {schedule.name}: {run.why}")
+                new = replace(schedule, runs=(*schedule.runs, run)[-RUN_HISTORY_MAX:])
             case ScheduleStep.REMOVE:
                 view = self.view(event.key, event.unix_s)
-                self._definitions.write(fx, event.key, None, AHEAD)
-                self._controller.tell(fx, schedule, NoticeKind.SCHEDULE_REMOVED, "removed", event.by)
+                self._definitions.write(fx, event.key, None, VERSIONS_AHEAD)
+                self._controller.emit_event(fx, schedule, NoticeKind.SCHEDULE_REMOVED, "removed", event.by)
                 return view
             case _:
                 paused = event.step is ScheduleStep.PAUSE
@@ -106,23 +109,23 @@ class ScheduleRequests(Part):
                 done = max(schedule.done, int(event.unix_s))
                 new = replace(schedule, paused=paused, paused_by_operator=locked, done=done)
                 text = "paused" if paused else "resumed"
-                self._controller.tell(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text, event.by)
-        self._definitions.write(fx, event.key, new, AHEAD)
+                self._controller.emit_event(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text, event.by)
+        self._definitions.write(fx, event.key, new, VERSIONS_AHEAD)
         return self.view(event.key, event.unix_s)
 
     def view(self, key: str, unix_s: float) -> ScheduleView:
         """Return a schedule as this node sees it; raises UnknownSchedule."""
-        return self._view_of(self._definitions.known(key), unix_s)
+        return self._view_of(self._definitions.require(key), unix_s)
 
     def _view_of(self, schedule: Schedule, unix_s: float) -> ScheduleView:
         if schedule.owner in self._job_policy.suspended:
             return ScheduleView(replace(schedule, paused=True), 0, OWNER_SUSPENDED)
         if schedule.paused:
             return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
-        times = Times(schedule.every, schedule.timezone, schedule.born)
+        times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         due = times.last(unix_s - LATE_S, schedule.done)
-        doing = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable" if due else ""
-        return ScheduleView(schedule, times.next(unix_s), doing)
+        activity = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable" if due else ""
+        return ScheduleView(schedule, times.next(unix_s), activity)
 
     def views(self, owner: str, unix_s: float) -> Iterator[ScheduleView]:
         """Return the schedules of a user ("": of all), sorted by key.

@@ -34,10 +34,10 @@ _CRON_WORDS = {
 }  # fmt: skip
 
 
-class Times:
+class ScheduleTimes:
     """The moments of a schedule, in whole seconds since 1970; those of a period are counted from `born`."""
 
-    def __init__(self, every: str, timezone: str, born: int) -> None:
+    def __init__(self, every: str, timezone: str, created: int) -> None:
         """Raises InvalidSpec. Accepts all that any release has stored, so check new input with `canonical` first."""
         from zoneinfo import ZoneInfo  # few agents need these, and they are slow to come
 
@@ -48,39 +48,43 @@ class Times:
             self._zone = ZoneInfo(timezone)
         except (ValueError, KeyError, OSError):
             raise InvalidSpec("timezone", timezone, "Use a time zone name such as America/Sao_Paulo or UTC.") from None
-        self._born = born
+        self._created = created
         self._period_s = 0
         if text and (period := _PERIOD.fullmatch(text)):
             days, hours, minutes, seconds = (int(each or 0) for each in period.groups())
             self._period_s = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
             require(self._period_s >= PERIOD_S_MIN, "every", every, f"The interval must be at least {PERIOD_S_MIN}s.")
             return
-        self._moments = CronSim
+        self._cron_iterator = CronSim
         self._cron = _cron(_CRON_WORDS.get(text, text))
         try:
             require(len(self._cron.split()) == 5, "every", every, EXPECTED)
-            require(self.next(born) > 0, "every", every, "The expression must match a date within the next 50 years.")
+            require(
+                self.next(created) > 0, "every", every, "The expression must match a date within the next 50 years."
+            )
         except CronSimError as error:
             raise InvalidSpec("every", every, f"{error}. {EXPECTED}") from None
 
     def next(self, unix_s: float) -> int:
         """Return the first moment after this time, 0 if none comes."""
         if self._period_s:
-            return self._born + max(1, int(unix_s - self._born) // self._period_s + 1) * self._period_s
-        moments = self._moments(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
-        return next((at for each in moments if (at := int(each.timestamp())) > unix_s), 0)
+            return self._created + max(1, int(unix_s - self._created) // self._period_s + 1) * self._period_s
+        run_times = self._cron_iterator(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
+        return next((at for each in run_times if (at := int(each.timestamp())) > unix_s), 0)
 
     def last(self, unix_s: float, after: int) -> int:
         """Return the last moment up to this time, 0 if there is none after the other one."""
         if self._period_s:
-            moment = self._born + int(unix_s - self._born) // self._period_s * self._period_s
+            run_time = self._created + int(unix_s - self._created) // self._period_s * self._period_s
         else:
-            moments = self._moments(self._cron, datetime.fromtimestamp(int(unix_s) + 1, self._zone), reverse=True)
-            moment = next((at for each in moments if (at := int(each.timestamp())) <= unix_s), 0)
+            run_times = self._cron_iterator(
+                self._cron, datetime.fromtimestamp(int(unix_s) + 1, self._zone), reverse=True
+            )
+            run_time = next((at for each in run_times if (at := int(each.timestamp())) <= unix_s), 0)
             # Going back from an hour that comes twice, a moment in its first pass is overlooked.
-            while moment and 0 < (later := self.next(moment)) <= unix_s:
-                moment = later
-        return moment if moment > max(after, self._born) else 0
+            while run_time and 0 < (later := self.next(run_time)) <= unix_s:
+                run_time = later
+        return run_time if run_time > max(after, self._created) else 0
 
 
 def canonical(every: str) -> str:

@@ -10,5 +10,5 @@ from collections.abc import Iterable
 LABEL = "restart=on-failure"
 
 
-def may_end(labels: Iterable[str]) -> bool:
+def may_complete(labels: Iterable[str]) -> bool:
     return LABEL in labels

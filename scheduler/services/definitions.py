@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, Rows, read_table
-from scheduler.core.shares import may_have_more
-from scheduler.core.versioned_map import REMOVED_KEEP_S, VersionedMap, order_of
+from scheduler.core.shares import is_below_threshold
+from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, version_key
 from scheduler.model.actions import Publish
 from scheduler.model.errors import Overloaded, UnknownSchedule, UnknownService
 from scheduler.model.formatting import did_you_mean
@@ -30,26 +30,28 @@ from scheduler.model.job import JobSpec
 from scheduler.model.messages import (
     SCHEDULES_MAX,
     SERVICES_MAX,
-    SchedulesKnown,
-    ScheduleTold,
-    ServicesKnown,
-    ServiceTold,
+    ScheduleUpdate,
+    ScheduleVersions,
+    ServiceUpdate,
+    ServiceVersions,
 )
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import Service, ServiceEntry
 from scheduler.placement.requirements import VERSION
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 from scheduler.sites.rendezvous import rendezvous_choice
 
-_NOTHING = JobSpec("", (), Resources())
-_NEWEST = tuple((attrgetter(each.field), attrgetter(each.field)(_NOTHING)) for each in OPTIONS if each.newest)
+_DEFAULT_SPEC = JobSpec("", (), Resources())
+_NEWEST_OPTIONS = tuple(
+    (attrgetter(each.field), attrgetter(each.field)(_DEFAULT_SPEC)) for each in OPTIONS if each.unreleased
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Defined(Protocol):
+class Definition(Protocol):
     """A user's service or schedule."""
 
     @property
@@ -62,33 +64,33 @@ class Defined(Protocol):
     def born(self) -> int: ...
 
 
-V = TypeVar("V", bound=Defined)
+V = TypeVar("V", bound=Definition)
 
 
 class DefinitionKind(NamedTuple):
     """What is defined. `name`: of the ledger's table, the gossiped digest and a timer; `keeper`: of another timer."""
 
     name: str
-    keeper: str
-    most: int
+    failover_timer: str
+    count_max: int
     entry: type[Any]
-    known: type[ServicesKnown | SchedulesKnown]
-    told: type[ServiceTold | ScheduleTold]
-    unknown: type[UnknownService | UnknownSchedule]
+    versions_message: type[ServiceVersions | ScheduleVersions]
+    entry_message: type[ServiceUpdate | ScheduleUpdate]
+    not_found_error: type[UnknownService | UnknownSchedule]
 
 
 SERVICE_KIND = DefinitionKind(
-    SERVICES, "service_keeper", SERVICES_MAX, ServiceEntry, ServicesKnown, ServiceTold, UnknownService
+    SERVICES, "service_keeper", SERVICES_MAX, ServiceEntry, ServiceVersions, ServiceUpdate, UnknownService
 )
 SCHEDULE_KIND = DefinitionKind(
-    SCHEDULES, "schedule_keeper", SCHEDULES_MAX, ScheduleEntry, SchedulesKnown, ScheduleTold, UnknownSchedule
+    SCHEDULES, "schedule_keeper", SCHEDULES_MAX, ScheduleEntry, ScheduleVersions, ScheduleUpdate, UnknownSchedule
 )
 
 
-def has_newest(specs: Iterable[JobSpec]) -> bool:
+def uses_newest_options(specs: Iterable[JobSpec]) -> bool:
     """Whether any of these uses options that no release knows yet."""
     return any(
-        any(field(spec) != usual for field, usual in _NEWEST)
+        any(field(spec) != default for field, default in _NEWEST_OPTIONS)
         or any(each.local for each in spec.networking.publish)
         or spec.files.is_nested
         for spec in specs
@@ -100,16 +102,16 @@ def _specs_of(value: object) -> list[JobSpec]:
     return [each.spec for each in value.versions] if isinstance(value, Service) else []
 
 
-class Definitions(Part, Generic[V]):
+class Definitions(Component, Generic[V]):
     """This node's copy. `changed`: keys of those that changed since their reader emptied it."""
 
     def __init__(self, kind: DefinitionKind, shared: Shared) -> None:
         super().__init__(shared)
         self._kind = kind
-        self._map: VersionedMap[Any] = VersionedMap(kind.most)
+        self._map: VersionedMap[Any] = VersionedMap(kind.count_max)
         self._digests: dict[str, bytes] = {}
         self._boots: dict[str, int] = {}
-        self._silent_s: dict[str, float] = {}
+        self._no_digest_since_s: dict[str, float] = {}
         """Nodes that are alive and say nothing of services, and since when."""
         self._published = b""
         self.changed: dict[str, None] = {}
@@ -122,18 +124,18 @@ class Definitions(Part, Generic[V]):
         entry = self._map.entry(key)
         return entry.value if entry is not None else None
 
-    def removed(self, key: str, born: int) -> bool:
+    def is_removed(self, key: str, created: int) -> bool:
         """Whether the service that was born then is surely no more."""
         entry = self._map.entry(key)
-        return entry is not None and (entry.value is None or entry.value.born != born)
+        return entry is not None and (entry.value is None or entry.value.born != created)
 
-    def known(self, key: str) -> V:
+    def require(self, key: str) -> V:
         """Return a service; raises UnknownService, or the like, with a name that may be meant."""
         value = self.get(key)
         if value is None:
             owner, _, name = key.rpartition("/")
             others = (each.key.rpartition("/")[2] for each in self.all(owner))
-            raise self._kind.unknown(
+            raise self._kind.not_found_error(
                 f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not "
                 f"found{did_you_mean(name, others) or '.'}"
             )
@@ -144,65 +146,67 @@ class Definitions(Part, Generic[V]):
         values = (each.value for each in self._map.entries() if each.value is not None)
         return [each for each in values if owner in ("", each.owner)]
 
-    def known_by(self, node: str) -> bool:
+    def is_supported_by(self, node: str) -> bool:
         """Whether a node is of a release that can keep services and run their instances."""
         return node == self._me or node in self._digests
 
     def peers(self, specs: Iterable[JobSpec] = ()) -> list[str]:
         """Return the other nodes that can be told of services now, and know all that these specs use."""
-        newest = has_newest(specs)
+        newest = uses_newest_options(specs)
         return [node for node in self._digests if self._view.alive(node) and (not newest or self._is_newest(node))]
 
     def _is_newest(self, node: str) -> bool:
         """Releases up to the second don't say which they are."""
-        known = self._view.get(node)
-        return known is not None and VERSION in known.labels
+        member = self._view.get(node)
+        return member is not None and VERSION in member.labels
 
-    def strange(self, now: float) -> set[str]:
+    def legacy_nodes(self, now: float) -> set[str]:
         """Return the nodes that have been alive for a while and say nothing of services: of a release without."""
-        silent = (node for node, since_s in self._silent_s.items() if now > since_s + self._config.lost_grace_s)
+        silent = (
+            node for node, since_s in self._no_digest_since_s.items() if now > since_s + self._config.lost_grace_s
+        )
         nodes = (self._view.get(node) for node in silent)
         return {node.name for node in nodes if node is not None and VERSION not in node.labels}
 
     # --- keepers
 
-    def keeper_of(self, key: str, specs: Iterable[JobSpec] = ()) -> str:
+    def controller_of(self, key: str, specs: Iterable[JobSpec] = ()) -> str:
         """Return the node that keeps a service, or that should keep a new one with these specs."""
         value = self.get(key)
-        return value.keeper if value is not None else self._choice(key, specs)
+        return value.keeper if value is not None else self._choose_controller(key, specs)
 
-    def can_keep(self, node: str) -> bool:
+    def can_control(self, node: str) -> bool:
         """Whether a node is there, can be called, and is of a release that knows services: one may have gone back."""
-        return self._view.may_lead(node) and self.known_by(node)
+        return self._view.may_lead(node) and self.is_supported_by(node)
 
-    def await_keeper(self, fx: Effects, value: V) -> None:
+    def schedule_failover(self, fx: Effects, value: V) -> None:
         """If nobody keeps a service, give its keeper some time to come back."""
-        if not self.can_keep(value.keeper):
-            self._timers.set_if_unset((self._kind.keeper, value.key), fx.now + self._config.lost_grace_s)
+        if not self.can_control(value.keeper):
+            self._timers.set_if_unset((self._kind.failover_timer, value.key), fx.now + self._config.lost_grace_s)
 
-    def succeed(self, fx: Effects, key: str) -> str:
+    def take_over(self, fx: Effects, key: str) -> str:
         """The keeper has been away for long enough. If this node takes its place, return a phrase that says so."""
         value = self.get(key)
-        if value is None or self.can_keep(value.keeper):
+        if value is None or self.can_control(value.keeper):
             return ""
-        if self._choice(key, _specs_of(value)) != self._me:
-            self.await_keeper(fx, value)
+        if self._choose_controller(key, _specs_of(value)) != self._me:
+            self.schedule_failover(fx, value)
             return ""
         self.write(fx, key, replace(value, keeper=self._me))  # type: ignore[type-var]
-        why = f"cannot control {self._kind.name}" if self._view.alive(value.keeper) else "is unreachable"
-        return f"{self._me} took over as controller because {value.keeper} {why}"
+        reason = f"cannot control {self._kind.name}" if self._view.alive(value.keeper) else "is unreachable"
+        return f"{self._me} took over as controller because {value.keeper} {reason}"
 
-    def _choice(self, key: str, specs: Iterable[JobSpec]) -> str:
-        able = [node for node in (self._me, *self.peers(specs)) if self.can_keep(node)]
-        return rendezvous_choice(key, able or [self._me])
+    def _choose_controller(self, key: str, specs: Iterable[JobSpec]) -> str:
+        candidates = [node for node in (self._me, *self.peers(specs)) if self.can_control(node)]
+        return rendezvous_choice(key, candidates or [self._me])
 
     # --- changes
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        self._take(fx, list(read_table(rows, self._kind.name, self._kind.entry).values()))
+        self._merge(fx, list(read_table(rows, self._kind.name, self._kind.entry).values()))
         self._timers.set((self._kind.name, None), fx.now + self._config.settings_interval_s)
 
-    def write(self, fx: Effects, key: str, value: V | None, ahead: int = 0, *, noted: bool = False) -> None:
+    def write(self, fx: Effects, key: str, value: V | None, ahead: int = 0, *, status_only: bool = False) -> None:
         """Change a service, or (None) remove it, here and everywhere. Overloaded where there are too many.
 
         `ahead`: this node is not the keeper, which may make so many changes before it hears of this one. `noted`: the
@@ -210,73 +214,73 @@ class Definitions(Part, Generic[V]):
         """
         old = self._map.entry(key)
         if value is not None and (old is None or old.value is None):
-            self._require_room(value.owner)
+            self._check_quota(value.owner)
         unix_s = self._wall.unix_s(fx.now)
-        forget = unix_s + REMOVED_KEEP_S if value is None else 0.0
-        version = old.version + 1 if noted and old is not None else self._map.version_for(key, unix_s)
-        ahead += has_newest(_specs_of(value))  # the version between is for nodes that can't read it
+        forget = unix_s + TOMBSTONE_TTL_S if value is None else 0.0
+        version = old.version + 1 if status_only and old is not None else self._map.version_for(key, unix_s)
+        ahead += uses_newest_options(_specs_of(value))  # the version between is for nodes that can't read it
         entry = self._kind.entry(key, version + ahead, self._number, value, forget)
-        self._take(fx, [entry])
+        self._merge(fx, [entry])
         for node in self.peers():
-            fx.send(node, self._kind.told(self._as_read_by(node, entry, unix_s)))
+            fx.send(node, self._kind.entry_message(self._as_read_by(node, entry, unix_s)))
 
-    def on_told(self, fx: Effects, told: ServiceTold | ScheduleTold) -> None:
-        self._take(fx, [told.entry])
+    def on_entry(self, fx: Effects, message: ServiceUpdate | ScheduleUpdate) -> None:
+        self._merge(fx, [message.entry])
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> bool:
         """Gossip of another node's services; return whether it is the first from there."""
         first = node not in self._digests
         self._digests[node] = digest
-        self._silent_s.pop(node, None)
+        self._no_digest_since_s.pop(node, None)
         if digest != self._map.digest:
-            self._compare(fx, node, answer=True)
+            self._send_versions(fx, node, reply=True)
         return first
 
-    def on_known(self, fx: Effects, node: str, said: ServicesKnown | SchedulesKnown) -> None:
+    def on_versions(self, fx: Effects, node: str, message: ServiceVersions | ScheduleVersions) -> None:
         """Tell another node what it lacks, and ask for what it has and we lack."""
-        theirs = {key: (version, author) for key, version, author in said.known}
+        theirs = {key: (version, author) for key, version, author in message.known}
         unix_s = self._wall.unix_s(fx.now)
         for entry in self._map.entries():
-            if theirs.get(entry.name, (0, 0)) < order_of(told := self._as_read_by(node, entry, unix_s)):
-                fx.send(node, self._kind.told(told))
-        mine = {entry.name: order_of(entry) for entry in self._map.entries()}
-        if said.answer and any(mine.get(key, (0, 0)) < order for key, order in theirs.items()):
-            self._compare(fx, node, answer=False)
+            if theirs.get(entry.name, (0, 0)) < version_key(readable := self._as_read_by(node, entry, unix_s)):
+                fx.send(node, self._kind.entry_message(readable))
+        mine = {entry.name: version_key(entry) for entry in self._map.entries()}
+        if message.wants_reply and any(mine.get(key, (0, 0)) < order for key, order in theirs.items()):
+            self._send_versions(fx, node, reply=False)
 
     def on_up(self, node: str, boot_epoch: int) -> bool:
         """A node is alive (again); return whether it began anew. Then it may be of a release without services, which
         could make nothing of what comes with a word of them, until it says otherwise."""
-        anew = self._boots.get(node, boot_epoch) != boot_epoch
+        restarted = self._boots.get(node, boot_epoch) != boot_epoch
         self._boots[node] = boot_epoch
-        if anew:
+        if restarted:
             self._digests.pop(node, None)
-        return anew
+        return restarted
 
     def on_member(self, fx: Effects, node: str) -> None:
         """A node came or went: what it kept may need another keeper."""
-        self._silent_s.pop(node, None)
-        if self._view.alive(node) and not self.known_by(node):
-            self._silent_s[node] = fx.now
+        self._no_digest_since_s.pop(node, None)
+        if self._view.alive(node) and not self.is_supported_by(node):
+            self._no_digest_since_s[node] = fx.now
         for value in self.all():
             if value.keeper == node:
-                self.await_keeper(fx, value)
+                self.schedule_failover(fx, value)
 
     def on_forgotten(self, node: str) -> None:
-        self._silent_s.pop(node, None)
+        self._no_digest_since_s.pop(node, None)
         self._digests.pop(node, None)
         self._boots.pop(node, None)
 
     def on_timer(self, fx: Effects) -> None:
         """Compare again with the nodes that still differ, and forget comparisons that are over."""
-        for key in self._map.forget(self._wall.unix_s(fx.now)):
+        for key in self._map.drop_expired(self._wall.unix_s(fx.now)):
             fx.delete(self._kind.name, key)
         for node in self.peers():
             if self._digests[node] != self._map.digest:
-                self._compare(fx, node, answer=True)
+                self._send_versions(fx, node, reply=True)
                 self._digests[node] = self._digests.pop(node)  # another's turn is next: some differ for long
                 break
         for value in self.all():
-            self.await_keeper(fx, value)
+            self.schedule_failover(fx, value)
         self._timers.set((self._kind.name, None), fx.now + self._config.settings_interval_s)
 
     def flush(self, fx: Effects) -> None:
@@ -286,27 +290,27 @@ class Definitions(Part, Generic[V]):
 
     def _as_read_by(self, node: str, entry: Any, unix_s: float) -> Any:
         """Return an entry as this node can read it."""
-        if not has_newest(_specs_of(entry.value)) or self._is_newest(node):
+        if not uses_newest_options(_specs_of(entry.value)) or self._is_newest(node):
             return entry
-        return replace(entry, version=entry.version - 1, value=None, forget_unix_s=unix_s + REMOVED_KEEP_S)
+        return replace(entry, version=entry.version - 1, value=None, forget_unix_s=unix_s + TOMBSTONE_TTL_S)
 
-    def _require_room(self, owner: str) -> None:
+    def _check_quota(self, owner: str) -> None:
         owners = Counter(each.owner for each in self.all())
-        if not may_have_more(owners[owner], owners.total(), self._kind.most):
+        if not is_below_threshold(owners[owner], owners.total(), self._kind.count_max):
             raise Overloaded(
                 f"User {owner} has {owners[owner]} of the cluster's {owners.total()} {self._kind.name}. The limit is "
-                f"{self._kind.most}, and the remainder is reserved for other users. "
+                f"{self._kind.count_max}, and the remainder is reserved for other users. "
                 f"Remove some {self._kind.name} first."
             )
 
-    def _take(self, fx: Effects, entries: list[Any]) -> None:
+    def _merge(self, fx: Effects, entries: list[Any]) -> None:
         for entry in entries:
-            if old := self._map.make_room(entry):
+            if old := self._map.evict_tombstone(entry):
                 fx.delete(self._kind.name, old)
         for entry in self._map.merge(entries, self._wall.unix_s(fx.now)):
             fx.put(self._kind.name, entry.name, _encode(entry))
             self.changed[entry.name] = None
 
-    def _compare(self, fx: Effects, node: str, *, answer: bool) -> None:
-        known = tuple((each.name, *order_of(each)) for each in self._map.entries())
-        fx.send(node, self._kind.known(known, answer))
+    def _send_versions(self, fx: Effects, node: str, *, reply: bool) -> None:
+        versions = tuple((each.name, *version_key(each)) for each in self._map.entries())
+        fx.send(node, self._kind.versions_message(versions, reply))

@@ -13,14 +13,14 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.service import OWN_RULES, Service
+from scheduler.model.service import IMPLICIT_RULES, Service
 from scheduler.model.spec.health import Health, OnUnhealthy
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.networking import Protocol
 from scheduler.model.spec.service import ServiceMember
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Node
-from scheduler.services.completion import may_end
+from scheduler.services.completion import may_complete
 from scheduler.services.projects import project_of
 
 RACK, NODE = "rack", "node"
@@ -40,12 +40,16 @@ def instance_spec(
     spec = service.spec_of(version)
     assert spec is not None
     published, placement = spec.networking.publish, spec.placement
-    own = f"service={service.born}"
+    service_label = f"service={service.born}"
     placement = replace(
         placement,
-        labels=(*placement.labels, own, *([f"{own}/{version}"] if spec.files.writes else [])),
-        apart=(*placement.apart, *(f"label:{own}/{each}" for each in sorted(apart)[-OWN_RULES:])),
-        prefer_apart=(*placement.prefer_apart, f"label:{own}"),
+        labels=(
+            *placement.labels,
+            service_label,
+            *([f"{service_label}/{version}"] if spec.files.has_writable_volume else []),
+        ),
+        apart=(*placement.apart, *(f"label:{service_label}/{each}" for each in sorted(apart)[-IMPLICIT_RULES:])),
+        prefer_apart=(*placement.prefer_apart, f"label:{service_label}"),
         spread="",
         prefer_spread="",
     )
@@ -54,7 +58,7 @@ def instance_spec(
     port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))
-    if may_end(spec.placement.labels):
+    if may_complete(spec.placement.labels):
         life = replace(life, restart=Restart.ON_FAILURE)
     return replace(
         spec,
@@ -72,7 +76,7 @@ def _port_check(spec: JobSpec, port: int) -> Health:
     return replace(check, start_period_s=PROJECT_START_S, unhealthy=OnUnhealthy.REPORT) if project_of(spec) else check
 
 
-def fits_where(spec: JobSpec, former: JobSpec | None) -> bool:
+def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
     """Whether an instance finds room wherever one of a former version had it, and asks for nothing else."""
     return (
         former is not None
@@ -81,21 +85,21 @@ def fits_where(spec: JobSpec, former: JobSpec | None) -> bool:
     )
 
 
-def share_files(one: JobSpec, other: JobSpec | None) -> bool:
+def share_files(first: JobSpec, second: JobSpec | None) -> bool:
     """Whether one writes to files of a volume that the other has, too; None: a spec that is not known any more."""
-    if other is None:
-        return one.files.writes
+    if second is None:
+        return first.files.has_writable_volume
     return any(
         (mine.name, True) == (theirs.name, _overlap(mine.folder, theirs.folder))
         and not (mine.read_only and theirs.read_only)
-        for mine in one.files.volumes
-        for theirs in other.files.volumes
+        for mine in first.files.volumes
+        for theirs in second.files.volumes
     )
 
 
-def _overlap(one: str, other: str) -> bool:
-    words, others = (each.split("/") if each else [] for each in (one, other))
-    return all(each == same for each, same in zip(words, others, strict=False))
+def _overlap(first: str, second: str) -> bool:
+    first_parts, second_parts = (each.split("/") if each else [] for each in (first, second))
+    return all(each == same for each, same in zip(first_parts, second_parts, strict=False))
 
 
 def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[Constraint]:
@@ -103,17 +107,19 @@ def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[
 
     That none of any version runs there is wished for besides; while two versions run, no node may be left for that.
     """
-    there = [node for name in nodes if (node := view.get(name)) is not None]
+    occupied = [node for name in nodes if (node := view.get(name)) is not None]
     label = spec.placement.spread or spec.placement.prefer_spread or RACK
-    evenly = _evenly(spec, view, there, label, soft=not spec.placement.spread)
-    return evenly + _evenly(spec, view, there, NODE, soft=True)
+    evenly = _spread_evenly(spec, view, occupied, label, soft=not spec.placement.spread)
+    return evenly + _spread_evenly(spec, view, occupied, NODE, soft=True)
 
 
-def _evenly(spec: JobSpec, view: ClusterView, there: Sequence[Node], label: str, *, soft: bool) -> list[Constraint]:
-    able = view.values(label, spec.request, spec.constraints)
-    if len(able) < 2:
+def _spread_evenly(
+    spec: JobSpec, view: ClusterView, occupied: Sequence[Node], label: str, *, soft: bool
+) -> list[Constraint]:
+    eligible = view.label_values(label, spec.request, spec.constraints)
+    if len(eligible) < 2:
         return []
-    counts = Counter(node.labels.get(label, "") for node in there)
-    fewest = min(counts[value] for value in able)
-    fullest = tuple(value for value in able if counts[value] > fewest)
+    counts = Counter(node.labels.get(label, "") for node in occupied)
+    fewest = min(counts[value] for value in eligible)
+    fullest = tuple(value for value in eligible if counts[value] > fewest)
     return [Constraint(label, Operator.NOT_IN, fullest, soft=soft)] if fullest else []

@@ -13,10 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.core.rollout import surplus_of
-from scheduler.home.known_homes import ABSENCES
+from scheduler.core.rollout import pick_surplus
+from scheduler.home.known_homes import UNAVAILABLE_REASONS
 from scheduler.model.codec import MESSAGE_BYTES_MAX
-from scheduler.model.errors import InvalidSpec, NotPossible
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import (
     DeployService,
     PinServiceAddress,
@@ -29,7 +29,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import (
     REPLICAS_MAX,
-    VERSIONS_KEPT,
+    VERSION_HISTORY_MAX,
     InstanceView,
     Service,
     ServiceState,
@@ -39,26 +39,26 @@ from scheduler.model.service import (
     service_key,
 )
 from scheduler.model.spec.part import require
-from scheduler.services.completion import may_end
-from scheduler.services.controller import ServiceController, sharing_files, tell_service
+from scheduler.services.completion import may_complete
+from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
 from scheduler.services.instance_spec import instance_spec, share_files
 from scheduler.services.projects import (
-    in_same_project,
-    is_marked_only,
-    is_of_another,
-    name_inside,
+    belongs_to_other_project,
+    differs_only_in_marks,
+    inherit_project,
+    matching_names,
     name_to_deploy,
-    names_meant,
     project_of,
+    resolve_in_project,
     untagged,
 )
 from scheduler.settings.job_policy import OWNER_SUSPENDED
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 WARNINGS_MAX = 5
 
 
-class ServiceRequests(Part):
+class ServiceRequests(Component):
     """`check` raises what a submission would, of an instance as it would be submitted."""
 
     def __init__(self, shared: Shared, controller: ServiceController, check: Callable[[SubmitJob], JobSpec]) -> None:
@@ -73,19 +73,19 @@ class ServiceRequests(Part):
         """Have a service run this spec; what stays the same is not touched."""
         key = service_key(event.owner, event.name)
         old = self._definitions.get(key)
-        if old is not None and not old.proven and self._serves(old, fx.now):
+        if old is not None and not old.proven and self._is_serving(old, fx.now):
             # Never yet with all its instances, but it is what there is to go back to.
-            old = old.proven_by(old.version)
+            old = old.with_proven_version(old.version)
         if old is not None:
-            event = replace(event, spec=in_same_project(old, event.spec))
+            event = replace(event, spec=inherit_project(old, event.spec))
         replicas = event.replicas if event.replicas is not None else old.replicas if old else 1
-        if event.replicas is None and may_end(event.spec.placement.labels):
+        if event.replicas is None and may_complete(event.spec.placement.labels):
             replicas = max(1, replicas)  # again, where they have done their work
         at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
-        if old is not None and is_of_another(old, event.spec):
+        if old is not None and belongs_to_other_project(old, event.spec):
             project = project_of(event.spec)
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Service {event.name} already exists and does not belong to project {project}. "
                 "Use another project name."
             )
@@ -97,7 +97,7 @@ class ServiceRequests(Part):
         return replace(self._write(fx, old, new, event.by), warnings=self._warnings(old, new))
 
     def on_scale(self, fx: Effects, event: ScaleService) -> ServiceView:
-        old = self._definitions.known(event.key)
+        old = self._definitions.require(event.key)
         require(
             0 <= event.replicas <= REPLICAS_MAX,
             "replicas",
@@ -107,109 +107,111 @@ class ServiceRequests(Part):
         return self._write(fx, old, replace(old, replicas=event.replicas), event.by)
 
     def on_roll_back(self, fx: Effects, event: RollBackService) -> ServiceView:
-        old = self._definitions.known(event.key)
+        old = self._definitions.require(event.key)
         version = event.version or old.previous
-        kept = ", ".join(str(each.number) for each in old.versions)
+        stored = ", ".join(str(each.number) for each in old.versions)
         if not version and len(old.versions) == 1:
-            raise NotPossible(f"Cannot roll back {old.name}: version {kept} is its only version.")
+            raise OperationNotAllowed(f"Cannot roll back {old.name}: version {stored} is its only version.")
         if not version:
-            raise NotPossible(
-                f"Cannot roll back {old.name}: no earlier version was healthy. The stored versions are {kept}."
+            raise OperationNotAllowed(
+                f"Cannot roll back {old.name}: no earlier version was healthy. The stored versions are {stored}."
             )
         if old.spec_of(version) is None:
-            raise InvalidSpec("version", version, f"Use one of the stored versions: {kept}.")
+            raise InvalidSpec("version", version, f"Use one of the stored versions: {stored}.")
         return self._write(fx, old, replace(old, version=version), event.by)
 
     def on_remove(self, fx: Effects, event: RemoveService) -> ServiceView:
         """End all instances, and forget the service; return what it was."""
         view = self.view(event.key, fx.now)
         self._definitions.write(fx, event.key, None)
-        tell_service(fx, view.service, NoticeKind.SERVICE_REMOVED, "removed", event.by)
+        emit_service_event(fx, view.service, NoticeKind.SERVICE_REMOVED, "removed", event.by)
         return view
 
     def on_pin_address(self, fx: Effects, event: PinServiceAddress) -> None:
         """Store a service's choice of address, so that it outlasts the older service that caused the collision."""
         service = self._definitions.get(event.key)
         if service is not None and service.keeper == self._me and event.step > service.address_step:
-            self._definitions.write(fx, event.key, replace(service, address_step=event.step), noted=True)
+            self._definitions.write(fx, event.key, replace(service, address_step=event.step), status_only=True)
 
     # --- questions
 
     def view(self, key: str, now: float) -> ServiceView:
         """Return a service as this node sees it; raises UnknownService."""
-        service, controller = self._definitions.known(key), self._controller
+        service, controller = self._definitions.require(key), self._controller
         progress = controller.progress(key)
-        instances = tuple(controller.observer.views(service, controller.own_jobs(key), now))
-        told = [each for _, each in controller.table.of_service(key) if each.born == service.born]
-        leaving = len({each.id.job for each in told} - {each.job for each in instances})
-        keeper = service.keeper == self._me
-        away = ABSENCES.get(self._view.membership(service.keeper))
-        keepers = f"{away}; another node will take over" if away else "has the details"
-        doing = progress.doing if keeper else f"its controller, {service.keeper}, {keepers}"
+        instances = tuple(controller.observer.views(service, controller.local_jobs(key), now))
+        announced = [each for _, each in controller.table.of_service(key) if each.born == service.born]
+        leaving = len({each.id.job for each in announced} - {each.job for each in instances})
+        is_controller = service.keeper == self._me
+        absence = UNAVAILABLE_REASONS.get(self._view.membership(service.keeper))
+        controller_status = f"{absence}; another node will take over" if absence else "has the details"
+        activity = progress.activity if is_controller else f"its controller, {service.keeper}, {controller_status}"
         state = _state_of(service, instances)
-        if keeper and state is ServiceState.HEALTHY:
-            doing = "" if service.replicas else "no instances to run"
+        if is_controller and state is ServiceState.HEALTHY:
+            activity = "" if service.replicas else "no instances to run"
         if service.owner in self._job_policy.suspended:
-            doing = OWNER_SUSPENDED
-        return ServiceView(service, state, instances, leaving, doing, progress.revision)
+            activity = OWNER_SUSPENDED
+        return ServiceView(service, state, instances, leaving, activity, progress.revision)
 
     def views(self, owner: str, now: float) -> list[ServiceView]:
         """Return the services of a user ("": of all) by key."""
         keys = sorted(each.key for each in self._definitions.all(owner))
         return [self.view(key, now) for key in keys]
 
-    def names_meant(self, owner: str, name: str, image: str = "") -> list[str]:
+    def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
         """Return what services a user can mean by a name; `image`: what is to run, if that is said."""
-        if self._of(owner, name) is not None:
+        if self._get(owner, name) is not None:
             return [name]
-        return names_meant(partial(self._definitions.all, owner), name, image)
+        return matching_names(partial(self._definitions.all, owner), name, image)
 
-    def name_inside(self, owner: str, name: str, project: str) -> str:
+    def resolve_in_project(self, owner: str, name: str, project: str) -> str:
         """Return what service a name means to the containers of a user's project, "" for none."""
-        return name_inside(partial(self._of, owner), partial(self._definitions.all, owner), name, project)
+        return resolve_in_project(partial(self._get, owner), partial(self._definitions.all, owner), name, project)
 
     def name_to_deploy(self, owner: str, name: str, spec: JobSpec) -> str:
         """Return the name of the service that a user means, who wants it to run this spec."""
-        return name_to_deploy(partial(self._of, owner), name, spec)
+        return name_to_deploy(partial(self._get, owner), name, spec)
 
     # --- inside
 
-    def _of(self, owner: str, name: str) -> Service | None:
+    def _get(self, owner: str, name: str) -> Service | None:
         return self._definitions.get(service_key(owner, name))
 
-    def _serves(self, service: Service, now: float) -> bool:
+    def _is_serving(self, service: Service, now: float) -> bool:
         return any(each.ready and each.version == service.version for each in self.view(service.key, now).instances)
 
     def _write(self, fx: Effects, old: Service | None, new: Service, by: str) -> ServiceView:
         if new != old:
             self._definitions.write(fx, new.key, new)
-            tell_wanted(fx, old, new, by)
+            emit_change_event(fx, old, new, by)
         return self.view(new.key, fx.now)
 
     def _with_spec(self, old: Service | None, event: DeployService, replicas: int, at_once: int) -> Service:
         """Return the service with this spec: as a new version, unless it runs just that."""
         if old is None:
-            born, first = int(event.unix_s * 1000), ServiceVersion(1, event.spec)
-            return Service(event.owner, event.name, born, self._me, (first,), 1, replicas=replicas, at_once=at_once)
+            created_ms, first = int(event.unix_s * 1000), ServiceVersion(1, event.spec)
+            return Service(
+                event.owner, event.name, created_ms, self._me, (first,), 1, replicas=replicas, at_once=at_once
+            )
         present = old.spec_of(old.version)
-        if is_marked_only(present, event.spec):
+        if differs_only_in_marks(present, event.spec):
             marked = (replace(each, spec=event.spec) if each.number == old.version else each for each in old.versions)
             return replace(old, versions=tuple(marked), replicas=replicas, at_once=at_once)
-        if present == event.spec and not event.again:
+        if present == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
         number = max(old.version, old.failed, *(each.number for each in old.versions)) + 1
         needed = [each for each in old.versions if each.number in (old.version, old.proven)]
         others = [each for each in old.versions if each not in needed and each.spec != event.spec]
-        room = VERSIONS_KEPT - 1 - len(needed)
-        kept = sorted([*needed, *others[len(others) - room :]], key=lambda each: each.number)
-        versions = (*kept, ServiceVersion(number, event.spec))
+        free_slots = VERSION_HISTORY_MAX - 1 - len(needed)
+        stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda each: each.number)
+        versions = (*stored, ServiceVersion(number, event.spec))
         size = len(msgspec.msgpack.encode(versions))
-        most = MESSAGE_BYTES_MAX // 2
+        size_max = MESSAGE_BYTES_MAX // 2
         require(
-            size <= most,
+            size <= size_max,
             "spec",
             f"{size} bytes in {len(versions)} versions",
-            f"The stored versions of a service may total at most {most} bytes.",
+            f"The stored versions of a service may total at most {size_max} bytes.",
         )
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
@@ -219,7 +221,7 @@ class ServiceRequests(Part):
             for version in other.versions if other.key != key else ():
                 for each in version.spec.networking.publish if version.number == other.version else ():
                     if (each.protocol, each.host_port) in wanted:
-                        raise NotPossible(
+                        raise OperationNotAllowed(
                             f"port {each.host_port}/{each.protocol.value} is already published by "
                             f"{_as_visible_to(event, other)}; choose another with --publish PORT:CONTAINER_PORT"
                         )
@@ -230,19 +232,23 @@ class ServiceRequests(Part):
         before = old.spec_of(old.version) if old is not None else None
         after = service.spec_of(service.version)
         if before is not None and after is not None and untagged(before.image) != untagged(after.image):
-            back = f"run `fofoca service rollback {service.name}` to restore it"
-            return (f"{service.name} previously ran {before.image or 'no image'}; {back}", *self._sharing(service))
-        return self._sharing(service)
+            rollback_hint = f"run `fofoca service rollback {service.name}` to restore it"
+            return (
+                f"{service.name} previously ran {before.image or 'no image'}; {rollback_hint}",
+                *self._shared_file_warnings(service),
+            )
+        return self._shared_file_warnings(service)
 
-    def _sharing(self, service: Service) -> tuple[str, ...]:
+    def _shared_file_warnings(self, service: Service) -> tuple[str, ...]:
         spec = service.versions[-1].spec
         project = project_of(spec)
         others = self._definitions.all(service.owner) if project else []
         return tuple(
-            f"{each.name} in project {own} uses the same files in a volume; give this project its own directory, such "
+            f"{each.name} in project {other_project} uses the same files in a volume; give this project its own "
+            "directory, such "
             f"as {spec.files.volumes[0].name}/{project}"
             for each in others
-            if (own := project_of(each.versions[-1].spec)) not in ("", project)
+            if (other_project := project_of(each.versions[-1].spec)) not in ("", project)
             and share_files(spec, each.versions[-1].spec)
         )[:WARNINGS_MAX]
 
@@ -251,23 +257,23 @@ class ServiceRequests(Part):
         if old is None:
             return ServiceView(new, ServiceState.UPDATING, (), starts=new.replicas)
         controller = self._controller
-        seen = controller.observer.instances(old, controller.own_jobs(old.key), now)
-        stays = [each for each in seen if each.version == new.version and not each.leaving]
-        surplus = {each.job for each in surplus_of(stays, len(stays) - new.replicas)}
+        seen = controller.observer.instances(old, controller.local_jobs(old.key), now)
+        unchanged = [each for each in seen if each.version == new.version and not each.leaving]
+        surplus = {each.job for each in pick_surplus(unchanged, len(unchanged) - new.replicas)}
         others = [each.job for each in seen if each.version != new.version and not each.leaving]
-        replaced = max(0, new.replicas - len(stays))
-        actions = {each.job: "stop" if each.job in surplus else "keep" for each in stays}
-        actions |= {job: "replace" if place < replaced else "stop" for place, job in enumerate(others)}
-        there = self.view(old.key, now).instances
-        planned = tuple(replace(each, action=actions.get(each.job, "stop")) for each in there)
+        replaced = max(0, new.replicas - len(unchanged))
+        actions = {each.job: "stop" if each.job in surplus else "keep" for each in unchanged}
+        actions |= {job: "replace" if position < replaced else "stop" for position, job in enumerate(others)}
+        existing = self.view(old.key, now).instances
+        planned = tuple(replace(each, action=actions.get(each.job, "stop")) for each in existing)
         starts = max(0, replaced - len(others))
         before, after = old.spec_of(old.version), new.spec_of(new.version)
         changes = tuple(
             name for name in JobSpec.__struct_fields__ if getattr(before, name, None) != getattr(after, name, None)
         )
         first = "each old instance stops before its replacement starts, because both would write to the same volumes"
-        doing = first if replaced and others and sharing_files(new, seen) else ""
-        return ServiceView(new, ServiceState.UPDATING, planned, doing=doing, starts=starts, changes=changes)
+        activity = first if replaced and others and conflicting_versions(new, seen) else ""
+        return ServiceView(new, ServiceState.UPDATING, planned, doing=activity, starts=starts, changes=changes)
 
 
 def _as_visible_to(event: DeployService, other: Service) -> str:
@@ -280,15 +286,15 @@ def _as_visible_to(event: DeployService, other: Service) -> str:
 def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceState:
     if not service.version:
         return ServiceState.FAILED
-    right = [each for each in instances if each.version == service.version]
-    if service.version != service.proven or len(right) != len(instances):
+    current = [each for each in instances if each.version == service.version]
+    if service.version != service.proven or len(current) != len(instances):
         return ServiceState.UPDATING
-    whole = len(right) == service.replicas and all(each.ready for each in right)
-    return ServiceState.HEALTHY if whole else ServiceState.DEGRADED
+    all_ready = len(current) == service.replicas and all(each.ready for each in current)
+    return ServiceState.HEALTHY if all_ready else ServiceState.DEGRADED
 
 
-def tell_wanted(fx: Effects, old: Service | None, new: Service, by: str) -> None:
+def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Record that a user wants another version, or more or fewer instances."""
     wanted = f"set to version {new.version} with {new.replicas} instance{'s' * (new.replicas != 1)}"
     before = f" (previously version {old.version} with {old.replicas})" if old is not None else ""
-    tell_service(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)
+    emit_service_event(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)

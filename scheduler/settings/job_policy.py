@@ -14,7 +14,7 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.config import SchedulerConfig, expected_run_s
-from scheduler.model.errors import InvalidSpec, NotPossible, OwnerOverloaded
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE
@@ -52,14 +52,14 @@ class JobPolicy:
         Raises NotPossible if the owner is suspended.
         """
         if owner in self.suspended:
-            raise NotPossible(f"{OWNER_SUSPENDED}; an operator can undo this with `fofoca user resume`")
-        spec = self.at_its_volumes(owner, spec)
+            raise OperationNotAllowed(f"{OWNER_SUSPENDED}; an operator can undo this with `fofoca user resume`")
+        spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing
-        account = self._account(owner, queueing.account, named_anyhow=spec.script is not None)
+        account = self._account(owner, queueing.account, allow_label=spec.script is not None)
         name, partition = self._partition(queueing.partition)
         if partition is not None:
-            spec = self._in_partition(owner, account, spec, name, partition)
-        spec = self._in_reservation(owner, account, spec, unix_s)
+            spec = self._apply_partition(owner, account, spec, name, partition)
+        spec = self._apply_reservation(owner, account, spec, unix_s)
         require(
             not spec.request.get(WHOLE_NODE),
             "extra",
@@ -82,54 +82,57 @@ class JobPolicy:
         queueing = msgspec.structs.replace(spec.queueing, account=account, partition=name)
         return msgspec.structs.replace(spec, queueing=queueing, priority=priority)
 
-    def at_its_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
+    def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return a job that goes to where its owner's own volumes lie now."""
-        nodes = dict.fromkeys(self.volumes.get(f"{owner}/{name}", "") for name in spec.files.own_volumes)
-        there = [Constraint(NODE, Operator.IN, (node,)) for node in nodes if node]
-        missing = [each for each in there if each not in spec.constraints]
+        nodes = dict.fromkeys(self.volumes.get(f"{owner}/{name}", "") for name in spec.files.personal_volumes)
+        pins = [Constraint(NODE, Operator.IN, (node,)) for node in nodes if node]
+        missing = [each for each in pins if each not in spec.constraints]
         return msgspec.structs.replace(spec, constraints=(*spec.constraints, *missing)) if missing else spec
 
-    def check_count(self, owner: str, unfinished: int, coming: int) -> None:
+    def check_count(self, owner: str, unfinished: int, incoming: int) -> None:
         """Raise OwnerOverloaded if this home had more unfinished jobs of a user than it may."""
         user = self.settings.get(User, owner) or self.settings.get(User, EVERYONE)
-        most = user.jobs_max if user is not None else 0
-        if most and unfinished + coming > most:
+        maximum = user.jobs_max if user is not None else 0
+        if maximum and unfinished + incoming > maximum:
             raise OwnerOverloaded(
-                f"Cannot submit more jobs: the jobs_max setting limits {owner} to {most} unfinished jobs on this home "
+                f"Cannot submit more jobs: the jobs_max setting limits {owner} to {maximum} unfinished jobs on this "
+                "home "
                 "node. Wait for jobs to finish, or cancel some."
             )
 
-    def _account(self, owner: str, wanted: str, *, named_anyhow: bool) -> str:
+    def _account(self, owner: str, requested: str, *, allow_label: bool) -> str:
         """Return the job's account. On clusters without accounts, one that a script names is only a label."""
         user = self.settings.get(User, owner)
-        name = wanted or (user.account if user is not None else "")
+        name = requested or (user.account if user is not None else "")
         accounts = dict(self.settings.of_kind(Account))
-        if not name or (not accounts and (named_anyhow or not wanted)):
+        if not name or (not accounts and (allow_label or not requested)):
             return name
         known = ", ".join(sorted(each for each, value in accounts.items() if not value.users or owner in value.users))
-        mine = name in accounts and (not accounts[name].users or owner in accounts[name].users)
+        allowed = name in accounts and (not accounts[name].users or owner in accounts[name].users)
         require(
-            mine,
+            allowed,
             "queueing.account",
             name,
             f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
         )
         return name
 
-    def _partition(self, wanted: str) -> tuple[str, Partition | None]:
+    def _partition(self, requested: str) -> tuple[str, Partition | None]:
         partitions = dict(self.settings.of_kind(Partition))
-        if not wanted or (wanted == ALL_NODES and not partitions):
+        if not requested or (requested == ALL_NODES and not partitions):
             return next(((name, each) for name, each in partitions.items() if each.default), ("", None))
         known = ", ".join(sorted(partitions))
-        right = (
+        expected = (
             f"Use one of these partitions: {known}." if known else "This cluster has no partitions. Omit this option."
         )
-        require(wanted in partitions, "queueing.partition", wanted, right)
-        return wanted, partitions[wanted]
+        require(requested in partitions, "queueing.partition", requested, expected)
+        return requested, partitions[requested]
 
-    def _in_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
+    def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
-        if (partition.users or partition.accounts) and not _among(owner, account, partition.users, partition.accounts):
+        if (partition.users or partition.accounts) and not _is_listed(
+            owner, account, partition.users, partition.accounts
+        ):
             raise InvalidSpec("queueing.partition", name, "Neither you nor your account may use this partition.")
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
@@ -142,13 +145,13 @@ class JobPolicy:
             constraints=(*spec.constraints, *partition.constraints),  # also those it has: they stay if it moves
         )
 
-    def moved(self, owner: str, spec: JobSpec, former_name: str) -> JobSpec:
+    def change_partition(self, owner: str, spec: JobSpec, former_name: str) -> JobSpec:
         """Return a job that names another partition now, without what its former one gave it and with what the new one
         does; it keeps its time limit. InvalidSpec, NotPossible.
         """
         former = self.settings.get(Partition, former_name) if former_name else Partition()
         if former is None or not all(each in spec.constraints for each in former.constraints):
-            raise NotPossible(
+            raise OperationNotAllowed(
                 f"Cannot move the job: partition {former_name} has changed since the job was submitted. "
                 "Submit the job again."
             )
@@ -158,7 +161,7 @@ class JobPolicy:
         name, partition = self._partition(spec.queueing.partition)
         queueing, priority = msgspec.structs.replace(spec.queueing, partition=name), spec.priority - former.priority
         spec = msgspec.structs.replace(spec, queueing=queueing, priority=priority, constraints=tuple(constraints))
-        spec = self._in_partition(owner, queueing.account, spec, name, partition or Partition())
+        spec = self._apply_partition(owner, queueing.account, spec, name, partition or Partition())
         return msgspec.structs.replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority)))
 
     def check_time_limit(self, spec: JobSpec) -> None:
@@ -167,16 +170,16 @@ class JobPolicy:
         if partition is not None:
             _check_time_limit(spec.time_limit_s, spec.queueing.partition, partition)
 
-    def _in_reservation(self, owner: str, account: str, spec: JobSpec, unix_s: float) -> JobSpec:
+    def _apply_reservation(self, owner: str, account: str, spec: JobSpec, unix_s: float) -> JobSpec:
         name = spec.queueing.reservation
         if not name:
             return spec
         value = self.settings.get(Reservation, name)
         account = charged_account(self.settings, owner, account)
-        mine = value is not None and _among(owner, account, value.users, value.accounts)
-        if value is None or not mine or value.end_unix_s <= unix_s:
-            right = "Use a reservation that is for you or your account and has not expired."
-            raise InvalidSpec("queueing.reservation", name, right)
+        allowed = value is not None and _is_listed(owner, account, value.users, value.accounts)
+        if value is None or not allowed or value.end_unix_s <= unix_s:
+            expected = "Use a reservation that is for you or your account and has not expired."
+            raise InvalidSpec("queueing.reservation", name, expected)
         return msgspec.structs.replace(
             spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
         )
@@ -212,10 +215,10 @@ class JobPolicy:
         """Return what a node must be for a job that starts now: what its spec implies, and not kept for others."""
         if self.settings.empty:
             return requirements(spec)
-        kept = [name for _, value in self._reserved(spec, now) for name in value.nodes]
-        if not kept:
+        reserved = [name for _, value in self._reserved(spec, now) for name in value.nodes]
+        if not reserved:
             return requirements(spec)
-        return (*requirements(spec), Constraint(NODE, Operator.NOT_IN, tuple(sorted(set(kept)))))
+        return (*requirements(spec), Constraint(NODE, Operator.NOT_IN, tuple(sorted(set(reserved)))))
 
     def refusal(self, spec: JobSpec, node: str, now: float) -> str | None:
         """Return why this node does not take the job: it is, or soon will be, kept for others."""
@@ -224,47 +227,47 @@ class JobPolicy:
                 return f"{RESERVED_AS} {describe_window(name, value)}"
         return None
 
-    def kept_nodes(self, spec: JobSpec, now: float) -> Mapping[str, str]:
+    def reserved_nodes(self, spec: JobSpec, now: float) -> Mapping[str, str]:
         """Return the nodes that are, or soon will be, reserved for others, with who has them and when."""
-        kept: dict[str, str] = {}
+        reserved: dict[str, str] = {}
         for name, value in sorted(self._reserved(spec, now), key=lambda each: each[1].start_unix_s):
             text = f"as {describe_window(name, value)}"
             if (left_s := value.start_unix_s - self.wall.unix_s(now)) > 0:
-                text += f"; {self._overlap(spec, left_s)}"
-            kept |= {node: text for node in value.nodes if node not in kept}
-        return kept
+                text += f"; {self._describe_overlap(spec, left_s)}"
+            reserved |= {node: text for node in value.nodes if node not in reserved}
+        return reserved
 
-    def _overlap(self, spec: JobSpec, left_s: float) -> str:
+    def _describe_overlap(self, spec: JobSpec, left_s: float) -> str:
         """Say why a reservation that begins in `left_s` is in a job's way, and which time limit would avoid it."""
-        why = "the job's time limit overlaps the reservation"
+        reason = "the job's time limit overlaps the reservation"
         if spec.time_limit_s is None:
-            why = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
+            reason = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
         limit_s = (left_s // 60 - 1) * 60  # a minute for reading and typing
         return (
-            f"{why}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
+            f"{reason}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
             if limit_s > 0
-            else why
+            else reason
         )
 
-    def reservations_in_way(self, spec: JobSpec, now: float) -> tuple[str, ...]:
+    def conflicting_reservations(self, spec: JobSpec, now: float) -> tuple[str, ...]:
         """Return the names of others' reservations that a job which starts now would run into."""
         return () if self.settings.empty else tuple(name for name, _ in self._reserved(spec, now))
 
     def reservations(self, now: float) -> tuple[dict[str, Reservation], float]:
         """Return the reservations that have begun and are not over, and when the next one begins or ends."""
         unix_s = self.wall.unix_s(now)
-        coming = {name: value for name, value in self.settings.of_kind(Reservation) if unix_s < value.end_unix_s}
-        begun = {name: value for name, value in coming.items() if value.start_unix_s <= unix_s}
-        turns = (value.end_unix_s if name in begun else value.start_unix_s for name, value in coming.items())
-        return begun, self.wall.to_monotonic(min(turns, default=inf))
+        unexpired = {name: value for name, value in self.settings.of_kind(Reservation) if unix_s < value.end_unix_s}
+        active = {name: value for name, value in unexpired.items() if value.start_unix_s <= unix_s}
+        boundaries = (value.end_unix_s if name in active else value.start_unix_s for name, value in unexpired.items())
+        return active, self.wall.to_monotonic(min(boundaries, default=inf))
 
     def _reserved(self, spec: JobSpec, now: float) -> Iterator[tuple[str, Reservation]]:
         """Yield the reservations of others that a job which starts now would run into. Services leave in time."""
         unix_s = self.wall.unix_s(now)
         run_s = 0.0 if spec.kind is JobKind.SERVICE else expected_run_s(spec, self._config)
         for name, value in self.settings.of_kind(Reservation):
-            begins = value.start_unix_s <= unix_s or value.start_unix_s < unix_s + run_s
-            if name != spec.queueing.reservation and begins and unix_s < value.end_unix_s:
+            overlaps = value.start_unix_s <= unix_s or value.start_unix_s < unix_s + run_s
+            if name != spec.queueing.reservation and overlaps and unix_s < value.end_unix_s:
                 yield name, value
 
 
@@ -273,11 +276,11 @@ def describe_window(name: str, value: Reservation) -> str:
     return f"{name} from {format_time(value.start_unix_s)} to {format_time(value.end_unix_s)}"
 
 
-def _among(owner: str, account: str, users: tuple[str, ...], accounts: tuple[str, ...]) -> bool:
+def _is_listed(owner: str, account: str, users: tuple[str, ...], accounts: tuple[str, ...]) -> bool:
     return owner in users or (bool(account) and account in accounts)
 
 
 def _check_time_limit(limit_s: float | None, name: str, partition: Partition) -> None:
-    most_s = partition.time_limit_max_s
-    if most_s is not None and (limit_s or inf) > most_s:
-        raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {most_s:g} seconds.")
+    maximum_s = partition.time_limit_max_s
+    if maximum_s is not None and (limit_s or inf) > maximum_s:
+        raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {maximum_s:g} seconds.")

@@ -11,21 +11,21 @@ from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode
 
 
-def as_users_may(spec: JobSpec, most: int = 0) -> tuple[JobSpec, list[JobWarning]]:
+def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[JobWarning]]:
     """Return the job as an ordinary user may have it, and what of it was not taken; `most`: its highest priority."""
     nice, priority, warnings = spec.queueing.nice, spec.priority, list[JobWarning]()
     if nice < 0:
-        warnings.append(_only_operators("nice", nice, 0))
+        warnings.append(_clamped_warning("nice", nice, 0))
         nice = 0
-    if priority - nice > most:
-        warnings.append(_only_operators("priority", priority, most + nice))
-        priority = most + nice
+    if priority - nice > priority_max:
+        warnings.append(_clamped_warning("priority", priority, priority_max + nice))
+        priority = priority_max + nice
     if not warnings:
         return spec, warnings
     queueing = msgspec.structs.replace(spec.queueing, nice=nice)
     return msgspec.structs.replace(spec, priority=priority, queueing=queueing), warnings
 
 
-def _only_operators(name: str, asked: int, taken: int) -> JobWarning:
-    text = f"{name} {asked} was changed to {taken}: only operators can put a job ahead of others"
+def _clamped_warning(name: str, requested: int, applied: int) -> JobWarning:
+    text = f"{name} {requested} was changed to {applied}: only operators can put a job ahead of others"
     return JobWarning(text, WarningCode.OPERATORS_ONLY)

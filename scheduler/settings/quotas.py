@@ -33,11 +33,11 @@ def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: i
 
 def _draws(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: int) -> Iterator[tuple[str, Resources]]:
     user = settings.get(User, owner) or settings.get(User, EVERYONE)
-    if user is not None and _limits(user):
+    if user is not None and _has_limits(user):
         yield f"user/{owner}", _one_task(spec) * tasks
     name = charged_account(settings, owner, spec.queueing.account)
     account = settings.get(Account, name) if name else None
-    if account is not None and _limits(account):
+    if account is not None and _has_limits(account):
         yield f"account/{name}", _one_task(spec) * tasks
     # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
     holders = 1 if spec.gang is not None and spec.has_leader else tasks
@@ -49,31 +49,31 @@ def _one_task(spec: JobSpec) -> Resources:
     return Resources(spec.request.cpu_milli, spec.request.memory_bytes, ((TASKS, 1),))
 
 
-def _limits(value: User | Account) -> bool:
+def _has_limits(value: User | Account) -> bool:
     return any(amount for _, amount in limits_as_resources(value).items())
 
 
 def quota_limit(settings: ClusterSettings, name: str) -> Resources | None:
     """Return a quota's limit, 0 in a dimension meaning none; None where nothing is limited (any more)."""
-    kind, _, own = name.partition("/")
+    kind, _, short_name = name.partition("/")
     value: User | Account | Licence | None
     match kind:
         case "user":
-            value = settings.get(User, own) or settings.get(User, EVERYONE)
+            value = settings.get(User, short_name) or settings.get(User, EVERYONE)
         case "account":
-            value = settings.get(Account, own)
+            value = settings.get(Account, short_name)
         case _:
-            return limits_as_resources(settings.get(Licence, own) or Licence(count=0))
+            return limits_as_resources(settings.get(Licence, short_name) or Licence(count=0))
     return limits_as_resources(value) if value is not None else None
 
 
-def beyond_limits(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
+def describe_exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
     """Name each quota that the job alone would exceed, so that it could never start."""
     for name, amount in quota_demands(settings, owner, spec):
         limit, licence = quota_limit(settings, name) or Resources(), name.startswith("licence/")
         for dimension, need in amount.items():
-            most = limit.get(dimension)
-            if need > most and (most or licence):
+            maximum = limit.get(dimension)
+            if need > maximum and (maximum or licence):
                 unit = "" if dimension in ("cpu", TASKS) else f" of {dimension}"
-                asks, has = format_amount(dimension, need), format_amount(dimension, most)
-                yield f"the job requests {asks}{unit}, but the limit of {name.replace('/', ' ')} is {has}"
+                requested, allowed = format_amount(dimension, need), format_amount(dimension, maximum)
+                yield f"the job requests {requested}{unit}, but the limit of {name.replace('/', ' ')} is {allowed}"

@@ -16,30 +16,30 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.messages import SettingsSync
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.settings import AnySetting, Reservation, SettingEntry
-from scheduler.settings.shared import Part, Shared
+from scheduler.settings.shared import Component, Shared
 
 GOSSIP_KEY = "settings"
 ENTRIES_PER_ITEM = 100
-PEERS_PER_RING = 3
+PEERS_PER_INTERVAL = 3
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class SettingsReplicator(Part):
+class SettingsReplicator(Component):
     """This node's copy. `changes` counts what was taken, so that others can see whether to look anew."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._differs: dict[str, bytes] = {}
+        self._peer_digests: dict[str, bytes] = {}
         self._published = b""
         self.settings = shared.settings
         self.changes = 0
         self._timers.handle(settings=self.on_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        self._take(fx, read_table(rows, SETTINGS, SettingEntry).values())
+        self._merge(fx, read_table(rows, SETTINGS, SettingEntry).values())
         self._timers.set(("settings", None), fx.now + self._config.settings_interval_s)
 
     def on_set(self, fx: Effects, event: SetSetting) -> None:
@@ -48,12 +48,12 @@ class SettingsReplicator(Part):
         if isinstance(event.value, Reservation):
             self._check_nodes(event.value, old)
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
-        self._take(fx, (entry,))
+        self._merge(fx, (entry,))
         if event.value is None:
-            fx.tell(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
+            fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:
-            text = phrase(f"{event.name} set", _difference(old, event.value))
-            fx.tell(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
+            text = format_notice_text(f"{event.name} set", _describe_changes(old, event.value))
+            fx.notify(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:
         """Raise InvalidSpec for a node that nobody here ever heard of, unless it was among them before."""
@@ -65,26 +65,26 @@ class SettingsReplicator(Part):
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> None:
         if digest == self.settings.digest:
-            self._differs.pop(node, None)
+            self._peer_digests.pop(node, None)
         else:
-            self._differs[node] = digest
-            self._tell(fx, node, answer=True)
+            self._peer_digests[node] = digest
+            self._send_entries(fx, node, wants_reply=True)
 
-    def on_settings_sync(self, fx: Effects, node: str, told: SettingsSync) -> None:
-        self._take(fx, told.entries)
-        if told.answer and told.digest != self.settings.digest:
-            self._tell(fx, node, answer=False)
+    def on_settings_sync(self, fx: Effects, node: str, sync: SettingsSync) -> None:
+        self._merge(fx, sync.entries)
+        if sync.wants_reply and sync.digest != self.settings.digest:
+            self._send_entries(fx, node, wants_reply=False)
 
     def on_timer(self, fx: Effects) -> None:
         """Send again to the nodes that still differ, and forget the others."""
-        for name in self.settings.forget(self._wall.unix_s(fx.now)):
+        for name in self.settings.drop_expired(self._wall.unix_s(fx.now)):
             fx.delete(SETTINGS, name)
             self.changes += 1
-        for node in [each for each in self._differs if self._view.alive(each)][:PEERS_PER_RING]:
-            digest = self._differs.pop(node)
+        for node in [each for each in self._peer_digests if self._view.alive(each)][:PEERS_PER_INTERVAL]:
+            digest = self._peer_digests.pop(node)
             if digest != self.settings.digest:
-                self._differs[node] = digest
-                self._tell(fx, node, answer=True)
+                self._peer_digests[node] = digest
+                self._send_entries(fx, node, wants_reply=True)
         self._timers.set(("settings", None), fx.now + self._config.settings_interval_s)
 
     def flush(self, fx: Effects) -> None:
@@ -92,25 +92,27 @@ class SettingsReplicator(Part):
             self._published = self.settings.digest
             fx.act(Publish(GOSSIP_KEY, self._published))
 
-    def _take(self, fx: Effects, entries: object) -> None:
+    def _merge(self, fx: Effects, entries: object) -> None:
         for entry in self.settings.merge(entries, self._wall.unix_s(fx.now)):  # type: ignore[arg-type]
             fx.put(SETTINGS, entry.name, _encode(entry))
             self.changes += 1
 
-    def _tell(self, fx: Effects, node: str, *, answer: bool) -> None:
+    def _send_entries(self, fx: Effects, node: str, *, wants_reply: bool) -> None:
         entries = self.settings.entries()
         for start in range(0, len(entries) or 1, ENTRIES_PER_ITEM):
             part = tuple(entries[start : start + ENTRIES_PER_ITEM])
-            fx.send(node, SettingsSync(part, self.settings.digest, answer and start + ENTRIES_PER_ITEM >= len(entries)))
+            fx.send(
+                node, SettingsSync(part, self.settings.digest, wants_reply and start + ENTRIES_PER_ITEM >= len(entries))
+            )
 
 
-def _difference(old: AnySetting | None, new: AnySetting) -> str:
+def _describe_changes(old: AnySetting | None, new: AnySetting) -> str:
     """Write which fields have other values than before, or than a setting that says nothing."""
-    blank = {
+    defaults = {
         field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         for field in msgspec.structs.fields(new)
     }
-    before = blank if old is None else msgspec.structs.asdict(old)
+    before = defaults if old is None else msgspec.structs.asdict(old)
     changes = [
         f"{name} {msgspec.json.encode(value).decode()}"
         for name, value in msgspec.structs.asdict(new).items()

@@ -36,7 +36,7 @@ class Shared(NamedTuple):
         return self.job_policy.wall
 
 
-class Part:
+class Component:
     """The base of the parts. Each owns its own facts, and what its timers do."""
 
     def __init__(self, shared: Shared) -> None:
@@ -47,8 +47,8 @@ class Part:
     def _retransmitter(
         self,
         kind: str,
-        speak: Callable[[Effects, str, list[K]], None],
+        send_items: Callable[[Effects, str, list[K]], None],
         wait_s: float | None = None,
         wait_max_s: float | None = None,
     ) -> Retransmitter[K]:
-        return Retransmitter(kind, self._config, self._timers, self._view.alive, speak, wait_s, wait_max_s)
+        return Retransmitter(kind, self._config, self._timers, self._view.alive, send_items, wait_s, wait_max_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from scheduler.core.versioned_map import REMOVED_KEEP_S, VersionedMap, next_version
+from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_version
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import (
     NO_PREEMPTION,
@@ -61,10 +61,10 @@ class ClusterSettings(VersionedMap[SettingEntry]):
                     else f"The cluster already has the maximum of {ENTRIES_MAX} settings."
                 ),
             )
-        forget = unix_s + REMOVED_KEEP_S if value is None else _forget_unix_s(value)
+        forget = unix_s + TOMBSTONE_TTL_S if value is None else _forget_unix_s(value)
         return SettingEntry(name, next_version(old, unix_s), author, value, forget)
 
-    def takes(self, entry: SettingEntry) -> bool:
+    def accepts(self, entry: SettingEntry) -> bool:
         """Whether this version knows what it says."""
         try:
             check_setting(entry.name, entry.value)
@@ -74,4 +74,4 @@ class ClusterSettings(VersionedMap[SettingEntry]):
 
 
 def _forget_unix_s(value: AnySetting) -> float:
-    return value.end_unix_s + REMOVED_KEEP_S if isinstance(value, Reservation) else 0.0
+    return value.end_unix_s + TOMBSTONE_TTL_S if isinstance(value, Reservation) else 0.0

@@ -11,8 +11,8 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from scheduler.model.site import KeptSite
-from scheduler.sites.rendezvous import keeper_of
+from scheduler.model.site import ControlledSite
+from scheduler.sites.rendezvous import controller_of
 
 
 class SiteClaim(enum.StrEnum):
@@ -30,38 +30,38 @@ class SiteClaims:
         self._me = me
         self._yielded: dict[str, str] = {}
 
-    def begin(self, key: str) -> None:
+    def start(self, key: str) -> None:
         """From now on others hear that this node wants it."""
         self._yielded[key] = ""
 
-    def asked(self, key: str, by: str) -> SiteClaim:
+    def on_query(self, key: str, by: str) -> SiteClaim:
         """Answer another node that is about to take a site which is not kept here."""
         if key not in self._yielded:
             return SiteClaim.FREE
-        if keeper_of(key, (self._me, by)) == self._me:
+        if controller_of(key, (self._me, by)) == self._me:
             return SiteClaim.WANTED
         self._yielded[key] = by
         return SiteClaim.FREE
 
-    def settle(self, key: str, answers: Mapping[str, SiteClaim]) -> str:
+    def resolve(self, key: str, responses: Mapping[str, SiteClaim]) -> str:
         """Return the node that keeps or takes the site, once all that can be asked have answered."""
-        kept = [node for node, claim in answers.items() if claim is SiteClaim.KEPT]
-        if kept:
-            return min(kept)
-        wanting = [node for node, claim in answers.items() if claim is SiteClaim.WANTED]
+        controllers = [node for node, claim in responses.items() if claim is SiteClaim.KEPT]
+        if controllers:
+            return min(controllers)
+        contenders = [node for node, claim in responses.items() if claim is SiteClaim.WANTED]
         yielded = self._yielded.get(key, "")
-        return keeper_of(key, [self._me, *wanting, *([yielded] if yielded else [])])
+        return controller_of(key, [self._me, *contenders, *([yielded] if yielded else [])])
 
-    def end(self, key: str) -> None:
+    def finish(self, key: str) -> None:
         self._yielded.pop(key, None)
 
 
-def loses_to(mine: KeptSite, me: str, other: KeptSite, by: str) -> bool:
+def loses_to(local: ControlledSite, me: str, other: ControlledSite, by: str) -> bool:
     """Whether the other keeper's goes on: the one that is up, woken last; else that of the node that should keep it."""
-    if _rank(mine) != _rank(other):
-        return _rank(mine) < _rank(other)
-    return keeper_of(mine.key, (me, by)) == by
+    if _rank(local) != _rank(other):
+        return _rank(local) < _rank(other)
+    return controller_of(local.key, (me, by)) == by
 
 
-def _rank(keeping: KeptSite) -> tuple[bool, float]:
-    return keeping.up, keeping.woken_unix_s if keeping.up else 0.0
+def _rank(site: ControlledSite) -> tuple[bool, float]:
+    return site.up, site.woken_unix_s if site.up else 0.0

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterable
 
 
-def keeper_of(key: str, members: Iterable[str]) -> str:
+def controller_of(key: str, members: Iterable[str]) -> str:
     """Return the member that keeps the site of this key, and the user's others, b:u:USER:1, b:u:USER:2 and so on;
     ValueError without members."""
     return rendezvous_choice(key.rpartition(":")[0], members)
@@ -18,8 +18,8 @@ def keeper_of(key: str, members: Iterable[str]) -> str:
 
 def rendezvous_choice(key: str, members: Iterable[str]) -> str:
     """Return the member that draws the highest number for the key; ValueError without members."""
-    return max(members, key=lambda member: (_draw(key, member), member))
+    return max(members, key=lambda member: (_score(key, member), member))
 
 
-def _draw(key: str, member: str) -> bytes:
+def _score(key: str, member: str) -> bytes:
     return hashlib.blake2b(f"{member}\0{key}".encode("utf-8", "surrogatepass"), digest_size=8).digest()

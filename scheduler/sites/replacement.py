@@ -20,39 +20,39 @@ from scheduler.model.job import Constraint, Operator
 from scheduler.model.site import Site, SitePhase
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
-from scheduler.settings.shared import Part, Shared
-from scheduler.sites.needs import LearntNeeds
+from scheduler.settings.shared import Component, Shared
+from scheduler.sites.needs import LearnedSiteNeeds
 from scheduler.sites.site_state import HomeJobs, SiteState
 from scheduler.sites.site_table import SiteTable
 
-STEADY_S = 2.0
+DEBOUNCE_S = 2.0
 """How long a new wish must stay unchanged. Otherwise two front ends that disagree would replace containers for ever."""
-PAUSE_S = 10.0
+REPLACE_INTERVAL_S = 10.0
 """Between two successions of this kind."""
-LOOK_S = 1.0
+DRAIN_POLL_S = 1.0
 """How often it is looked whether a former container still has requests."""
-APART_MAX = 32
+AVOIDED_NODES_MAX = 32
 """From how many nodes of its other instances a container is kept."""
-LEAVES = -1
+EVICTED = -1
 """Stands for what a container on a drained node is."""
 
 
-class SiteReplacement(Part):
+class SiteReplacement(Component):
     """Successors and those they succeeded, of all sites kept here."""
 
-    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: LearntNeeds) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: LearnedSiteNeeds) -> None:
         super().__init__(shared)
         self._needs = needs
         self._jobs = jobs
         self._sites = sites
         self._by_job = sites.by_job
 
-    def submit(self, fx: Effects, kept: SiteState, site: Site) -> int:
+    def submit(self, fx: Effects, state: SiteState, site: Site) -> int:
         """Submit a job for a site's container, apart from its other instances where there is room; raises with nothing
         changed. The keeper knows where these are, while nodes' reports name only a few of their hundreds of tasks."""
-        spec = self._needs.container(site, kept)
-        jobs = (self._jobs.get(each.next_job or each.job) for each in self._sites.instances_beside(site))
-        if nodes := sorted({job.task(0).node for job in jobs if job is not None} - {""})[:APART_MAX]:
+        spec = self._needs.container_spec(site, state)
+        jobs = (self._jobs.get(each.next_job or each.job) for each in self._sites.sibling_instances(site))
+        if nodes := sorted({job.task(0).node for job in jobs if job is not None} - {""})[:AVOIDED_NODES_MAX]:
             apart = Constraint("node", Operator.NOT_IN, tuple(nodes), soft=True)
             spec = replace(spec, constraints=(*spec.constraints, apart))
         # Its own rule, for keepers of earlier releases, would keep it from the node of the container it replaces.
@@ -61,101 +61,110 @@ class SiteReplacement(Part):
         self._by_job[job] = site.key
         return job
 
-    def arm(self, kept: SiteState) -> None:
+    def arm(self, state: SiteState) -> None:
         """Have a container that is awake followed once the site has been wished to be something else for a while."""
-        key = ("site_change", kept.site.key)
-        if kept.phase is SitePhase.AWAKE and not kept.next_job and kept.wish not in (kept.runs, kept.refused):
-            self._timers.set(key, max(kept.wished_s + STEADY_S, kept.followed_s + PAUSE_S))
+        key = ("site_change", state.site.key)
+        if (
+            state.phase is SitePhase.AWAKE
+            and not state.next_job
+            and state.desired_version not in (state.running_version, state.rejected_version)
+        ):
+            self._timers.set(key, max(state.desired_since_s + DEBOUNCE_S, state.replaced_s + REPLACE_INTERVAL_S))
         else:
             self._timers.cancel(key)
 
-    def follow(self, fx: Effects, kept: SiteState) -> None:
+    def reconcile(self, fx: Effects, state: SiteState) -> None:
         """Start a successor if one is needed, unless the right one is on its way; give up one that fails."""
-        step = self._next_step(kept)
-        if step.give_up:
-            self.refuse(fx, kept, step.give_up)
-        if kept.next_job in step.stop:
-            self.give_up(fx, kept)
-        if step.start and not kept.next_job:
-            self._begin(fx, kept)
+        step = self._next_step(state)
+        if step.abort_reason:
+            self.reject_successor(fx, state, step.abort_reason)
+        if state.next_job in step.stop:
+            self.cancel_successor(fx, state)
+        if step.start and not state.next_job:
+            self._start_successor(fx, state)
 
-    def _next_step(self, kept: SiteState) -> RolloutStep:
-        instances = [RolloutInstance(kept.job, LEAVES if kept.moving else kept.runs, ready=True)]
-        if kept.next_job:
-            job = self._jobs.get(kept.next_job)
+    def _next_step(self, state: SiteState) -> RolloutStep:
+        instances = [RolloutInstance(state.job, EVICTED if state.moving else state.running_version, ready=True)]
+        if state.next_job:
+            job = self._jobs.get(state.next_job)
             ended = job is None or job.finished
-            failures, why = (
+            failures, reason = (
                 (FAILURES_MAX, "the container exited")
                 if job is None or ended
                 else (job.task(0).tries, job.task(0).reason)
             )
-            instances.append(RolloutInstance(kept.next_job, kept.next_runs, ready=False, failures=failures, why=why))
-        return next_step(RolloutGoal(kept.wish, 1, 1, proven=kept.wish == kept.runs, served=1), instances)
-
-    def _begin(self, fx: Effects, kept: SiteState) -> None:
-        try:
-            kept.next_job = self.submit(fx, kept, kept.site)
-        except SchedulerError as error:
-            kept.reason = f"cannot replace its container: {error}"
-            kept.followed_s = fx.now
-            return
-        kept.next_runs = kept.wish
-
-    def refuse(self, fx: Effects, kept: SiteState, why: str) -> None:
-        """A successor does not get well: if it is something else, the site stays what it is."""
-        if kept.next_runs != kept.runs:
-            kept.refused, kept.reason = (
-                kept.next_runs,
-                f"it stays what it was because the new container is unhealthy: {why}",
+            instances.append(
+                RolloutInstance(state.next_job, state.next_version, ready=False, failures=failures, why=reason)
             )
-            kept.changed(fx)
-        self.give_up(fx, kept)
+        return next_step(
+            RolloutGoal(state.desired_version, 1, 1, proven=state.desired_version == state.running_version, served=1),
+            instances,
+        )
 
-    def take_over(self, fx: Effects, kept: SiteState, id_: AllocationId) -> None:
+    def _start_successor(self, fx: Effects, state: SiteState) -> None:
+        try:
+            state.next_job = self.submit(fx, state, state.site)
+        except SchedulerError as error:
+            state.reason = f"cannot replace its container: {error}"
+            state.replaced_s = fx.now
+            return
+        state.next_version = state.desired_version
+
+    def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
+        """A successor does not get well: if it is something else, the site stays what it is."""
+        if state.next_version != state.running_version:
+            state.rejected_version, state.reason = (
+                state.next_version,
+                f"it stays what it was because the new container is unhealthy: {reason}",
+            )
+            state.notify_changed(fx)
+        self.cancel_successor(fx, state)
+
+    def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
         """The successor answers: it is the site's container from now on."""
-        old, kept.job, kept.attempt, kept.next_job = kept.job, kept.next_job, id_.attempt, 0
-        kept.unfreezable = kept.moving = False
-        kept.runs, kept.followed_s, kept.reason = kept.next_runs, fx.now, ""
+        old, state.job, state.attempt, state.next_job = state.job, state.next_job, id_.attempt, 0
+        state.unfreezable = state.moving = False
+        state.running_version, state.replaced_s, state.reason = state.next_version, fx.now, ""
         if old:
-            kept.retired += (old,)
-            self.drain(fx, kept, old, self._config.site_drain_s if kept.unseen else SITE_LINGER_S)
-        kept.unseen = False
-        kept.changed(fx)
+            state.retired += (old,)
+            self.drain(fx, state, old, self._config.site_drain_s if state.has_direct_clients else SITE_LINGER_S)
+        state.has_direct_clients = False
+        state.notify_changed(fx)
 
-    def drain(self, fx: Effects, kept: SiteState, job: int, told_s: float) -> None:
+    def drain(self, fx: Effects, state: SiteState, job: int, report_delay_s: float) -> None:
         """Let a former container finish its requests, of which doors have told within `told_s`."""
-        self._by_job[job] = kept.site.key
-        self._timers.set(("site_drained", (kept.site.key, job)), fx.now + told_s)
-        self._timers.set(("site_retire", (kept.site.key, job)), fx.now + self._config.site_drain_s)
+        self._by_job[job] = state.site.key
+        self._timers.set(("site_drained", (state.site.key, job)), fx.now + report_delay_s)
+        self._timers.set(("site_retire", (state.site.key, job)), fx.now + self._config.site_drain_s)
 
-    def is_drained(self, fx: Effects, kept: SiteState, job: int) -> bool:
+    def is_drained(self, fx: Effects, state: SiteState, job: int) -> bool:
         """Whether no door has a request at a former container; else it is asked again soon."""
-        if not any(job in use.jobs for use in kept.open.values()):
+        if not any(job in use.jobs for use in state.open.values()):
             return True
-        self._timers.set(("site_drained", (kept.site.key, job)), fx.now + LOOK_S)
+        self._timers.set(("site_drained", (state.site.key, job)), fx.now + DRAIN_POLL_S)
         return False
 
-    def promote(self, kept: SiteState) -> bool:
+    def promote(self, state: SiteState) -> bool:
         """The site's own container is gone before its successor answers: wait for that one. Whether there is one."""
-        kept.job, kept.attempt, kept.forgiven, kept.next_job = kept.next_job, 0, 0, 0
-        kept.runs, kept.moving = kept.next_runs, False
-        return bool(kept.job)
+        state.job, state.attempt, state.ignored_failures, state.next_job = state.next_job, 0, 0, 0
+        state.running_version, state.moving = state.next_version, False
+        return bool(state.job)
 
-    def give_up(self, fx: Effects, kept: SiteState) -> None:
-        job, kept.next_job = kept.next_job, 0
+    def cancel_successor(self, fx: Effects, state: SiteState) -> None:
+        job, state.next_job = state.next_job, 0
         self._by_job.pop(job, None)
-        self._jobs.end(fx, job)
+        self._jobs.cancel_unfinished(fx, job)
 
-    def retire(self, fx: Effects, kept: SiteState, job: int) -> None:
+    def retire(self, fx: Effects, state: SiteState, job: int) -> None:
         """End a former container."""
-        self._timers.cancel(("site_drained", (kept.site.key, job)))
-        self._timers.cancel(("site_retire", (kept.site.key, job)))
+        self._timers.cancel(("site_drained", (state.site.key, job)))
+        self._timers.cancel(("site_retire", (state.site.key, job)))
         self._by_job.pop(job, None)
-        kept.retired = tuple(each for each in kept.retired if each != job)
-        self._jobs.end(fx, job)
+        state.retired = tuple(each for each in state.retired if each != job)
+        self._jobs.cancel_unfinished(fx, job)
 
-    def end_all(self, fx: Effects, kept: SiteState) -> None:
+    def stop_all(self, fx: Effects, state: SiteState) -> None:
         """End all that are not the site's own container."""
-        self.give_up(fx, kept)
-        for job in kept.retired:
-            self.retire(fx, kept, job)
+        self.cancel_successor(fx, state)
+        for job in state.retired:
+            self.retire(fx, state, job)

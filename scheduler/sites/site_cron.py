@@ -15,20 +15,20 @@ from scheduler.core.effects import Effects
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.site import APPLICATION_VARIABLE, Site
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.placement import Placement
-from scheduler.settings.shared import Part, Shared
-from scheduler.sites.needs import LearntNeeds
+from scheduler.settings.shared import Component, Shared
+from scheduler.sites.needs import LearnedSiteNeeds
 from scheduler.sites.site_state import HomeJobs, SiteState
 
 LIMIT_S = 3600.0
 """A run may take so long, or until the next one is due."""
 
 
-class SiteCron(Part):
-    def __init__(self, shared: Shared, jobs: HomeJobs, needs: LearntNeeds) -> None:
+class SiteCron(Component):
+    def __init__(self, shared: Shared, jobs: HomeJobs, needs: LearnedSiteNeeds) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._needs = needs
@@ -42,21 +42,21 @@ class SiteCron(Part):
         else:
             self._timers.cancel(key)
 
-    def run(self, fx: Effects, kept: SiteState) -> None:
+    def run(self, fx: Effects, state: SiteState) -> None:
         """Its moment has come."""
-        last = self._jobs.get(kept.cron_job)
+        last = self._jobs.get(state.cron_job)
         if last is None or last.finished:
             try:
-                wanted = SubmitJob(kept.site.owner, self._job(kept), self._wall.unix_s(fx.now))
-                kept.cron_job = self._jobs.submit(fx, wanted)
+                submission = SubmitJob(state.site.owner, self._job(state), self._wall.unix_s(fx.now))
+                state.cron_job = self._jobs.submit(fx, submission)
             except SchedulerError as error:
-                text = phrase(f"cannot run the cron command of site {kept.site.key}", str(error))
-                fx.tell(Notice(NoticeKind.SCHEDULE_SKIPPED, text, owner=kept.site.owner))
-        self.arm(fx, kept.site)
+                text = format_notice_text(f"cannot run the cron command of site {state.site.key}", str(error))
+                fx.notify(Notice(NoticeKind.SCHEDULE_SKIPPED, text, owner=state.site.owner))
+        self.arm(fx, state.site)
 
-    def _job(self, kept: SiteState) -> JobSpec:
-        site = kept.site
-        spec = self._needs.container(site, kept)
+    def _job(self, state: SiteState) -> JobSpec:
+        site = state.site
+        spec = self._needs.container_spec(site, state)
         return replace(
             spec,
             name=f"cron-{spec.name.removeprefix('site-')}",

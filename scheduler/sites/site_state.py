@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.home.explain import Absence, Explanation
+from scheduler.home.explain import DescribeUnavailable, Explanation
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.actions import SiteChanged
@@ -21,7 +21,7 @@ from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
 
 _encode = msgspec.msgpack.Encoder().encode
 
-UP = (SitePhase.STARTING, SitePhase.AWAKE, SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
+UP_PHASES = (SitePhase.STARTING, SitePhase.AWAKE, SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
 """Phases in which a site has a container that is to stay, or gets one."""
 
 
@@ -42,18 +42,18 @@ class SiteState:
 
     site: Site
     fingerprint: int = 0
-    wish: int = 0
-    wished_s: float = 0.0
-    runs: int = 0
-    next_runs: int = 0
-    refused: int = 0
+    desired_version: int = 0
+    desired_since_s: float = 0.0
+    running_version: int = 0
+    next_version: int = 0
+    rejected_version: int = 0
     moving: bool = False
-    followed_s: float = 0.0
+    replaced_s: float = 0.0
     revision: int = 0
     phase: SitePhase = SitePhase.ASLEEP
     job: int = 0
     attempt: int = 0
-    forgiven: int = 0
+    ignored_failures: int = 0
     next_job: int = 0
     retired: tuple[int, ...] = ()
     probed: tuple[AllocationId, ...] = ()
@@ -62,19 +62,19 @@ class SiteState:
     woken_unix_s: float = 0.0
     busy_until_s: float = 0.0
     open: dict[str, SiteUsed] = field(default_factory=dict)
-    unseen: bool = False
-    wanted: bool = False
+    has_direct_clients: bool = False
+    wake_pending: bool = False
     unfreezable: bool = False
     failures: int = 0
     broken_until_s: float = 0.0
     reason: str = ""
-    lacking: str = ""
+    update_error: str = ""
     needs: Resources | None = None
     cpu_ns: int = 0
-    worked_s: float = 0.0
+    last_awake_s: float = 0.0
     cron_job: int = 0
 
-    def changed(self, fx: Effects, *, everywhere: bool = False) -> None:
+    def notify_changed(self, fx: Effects, *, everywhere: bool = False) -> None:
         """Wake the callers that wait for the site, and tell the doors."""
         self.revision += 1
         fx.act(SiteChanged(self.site.key, everywhere))
@@ -82,7 +82,8 @@ class SiteState:
     def record(self) -> SiteRecord:
         frozen = self.phase in (SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
         return SiteRecord(
-            self.site, self.job, frozen, self.next_job, self.retired, self.woken_unix_s, self.runs, self.next_runs,
+            self.site, self.job, frozen, self.next_job, self.retired, self.woken_unix_s, self.running_version,
+                self.next_version,
             self.needs, self.cron_job,
         )  # fmt: skip
 
@@ -96,9 +97,9 @@ class HomeJobs:
     cancel: Callable[[Effects, CancelJob], None]
     get: Callable[[int], Job | None]
     explain: Callable[[int], Explanation]
-    absence: Absence
+    absence: DescribeUnavailable
 
-    def end(self, fx: Effects, *ids: int) -> None:
+    def cancel_unfinished(self, fx: Effects, *ids: int) -> None:
         """Cancel those of these jobs that have not ended; 0 is none."""
         for id_ in ids:
             job = self.get(id_) if id_ else None
@@ -108,29 +109,29 @@ class HomeJobs:
     def running_job(self, id_: int) -> Job | None:
         """Return the job if its container runs and it is known where it is reached."""
         job = self.get(id_) if id_ else None
-        known = job is not None and phase_of(job.task(0)) is Phase.RUNNING and 0 in job.reach
+        known = job is not None and phase_of(job.task(0)) is Phase.RUNNING and 0 in job.endpoints
         return job if known else None
 
 
-def wish_of(site: Site) -> int:
+def definition_hash(site: Site) -> int:
     """Return a number that differs where another container is wanted."""
     return zlib.crc32(_encode((site.spec, site.application)))
 
 
-def address_of(reach: Endpoint, port: int) -> tuple[str, int]:
+def address_of(endpoint: Endpoint, port: int) -> tuple[str, int]:
     """Return where a container's port is reached from any node, "" while it has no address."""
-    return next(iter(reach.ways_to(Protocol.TCP, port)), ("", port))
+    return next(iter(endpoint.routes_to(Protocol.TCP, port)), ("", port))
 
 
-def started_as(job: Job | None, site: Site) -> tuple[str, int]:
+def running_application(job: Job | None, site: Site) -> tuple[str, int]:
     """Return application and port of a site's container: the site may have been wished otherwise since its start."""
-    told = {} if job is None or job.finished else dict(job.spec.env)
-    port = told.get(PORT_VARIABLE, "")
-    return told.get(APPLICATION_VARIABLE, site.application), int(port) if port.isdecimal() else site.port
+    env = {} if job is None or job.finished else dict(job.spec.env)
+    port = env.get(PORT_VARIABLE, "")
+    return env.get(APPLICATION_VARIABLE, site.application), int(port) if port.isdecimal() else site.port
 
 
-def place_of(job: Job | None, port: int) -> tuple[str, str, int]:
+def location_of(job: Job | None, port: int) -> tuple[str, str, int]:
     """Return node, address and port of a site's running container, the first two empty while there is none."""
     if job is None:
         return "", "", port
-    return (job.task(0).node, *address_of(job.reach.get(0, NO_ENDPOINT), port))
+    return (job.task(0).node, *address_of(job.endpoints.get(0, NO_ENDPOINT), port))

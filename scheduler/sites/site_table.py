@@ -9,7 +9,7 @@ import msgspec
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import Overloaded, UnknownSite
 from scheduler.model.site import Site
-from scheduler.sites.site_state import UP, SiteState, wish_of
+from scheduler.sites.site_state import UP_PHASES, SiteState, definition_hash
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -27,23 +27,23 @@ class SiteTable(dict[str, SiteState]):
     def for_host(self, host: str) -> list[str]:
         return sorted(self._by_host.get(host, ()))
 
-    def instances_beside(self, site: Site) -> list[SiteState]:
+    def sibling_instances(self, site: Site) -> list[SiteState]:
         """Return its owner's other sites that answer for one of its host names."""
         keys = {key for host in site.hosts for key in self._by_host.get(host, ())} - {site.key}
         return [self[key] for key in sorted(keys) if self[key].site.owner == site.owner]
 
-    def get_kept(self, key: str) -> SiteState:
-        kept = self.get(key)
-        if kept is None:
+    def require(self, key: str) -> SiteState:
+        state = self.get(key)
+        if state is None:
             raise UnknownSite(f"Site {key} not found on this node.")
-        return kept
+        return state
 
-    def keep(self, kept: SiteState) -> None:
-        self[kept.site.key] = self._by_owner.setdefault(kept.site.owner, {})[kept.site.key] = kept
-        kept.fingerprint, kept.wish = zlib.crc32(_encode(kept.site)), wish_of(kept.site)
-        for host in kept.site.hosts:
+    def put(self, state: SiteState) -> None:
+        self[state.site.key] = self._by_owner.setdefault(state.site.owner, {})[state.site.key] = state
+        state.fingerprint, state.desired_version = zlib.crc32(_encode(state.site)), definition_hash(state.site)
+        for host in state.site.hosts:
             keys = self._by_host.get(host, ())
-            self._by_host[host] = keys if kept.site.key in keys else (*keys, kept.site.key)
+            self._by_host[host] = keys if state.site.key in keys else (*keys, state.site.key)
 
     def drop(self, site: Site) -> None:
         self.drop_hosts(site)
@@ -56,7 +56,7 @@ class SiteTable(dict[str, SiteState]):
             if keys := tuple(key for key in self._by_host.pop(host, ()) if key != site.key):
                 self._by_host[host] = keys
 
-    def require_room(self, site: Site) -> None:
+    def check_site_limits(self, site: Site) -> None:
         if len(self) >= self._config.sites_max:
             raise Overloaded(
                 f"This node has reached its limit of {self._config.sites_max} sites (sites_max). "
@@ -69,8 +69,8 @@ class SiteTable(dict[str, SiteState]):
                 "Remove some sites first."
             )
 
-    def require_room_to_wake(self, site: Site) -> None:
-        up = sum(each.phase in UP for each in self._by_owner.get(site.owner, {}).values())
+    def check_wake_limit(self, site: Site) -> None:
+        up = sum(each.phase in UP_PHASES for each in self._by_owner.get(site.owner, {}).values())
         if up >= self._config.sites_up_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {up} running sites on this node (sites_up_per_owner_max). "

@@ -13,158 +13,170 @@ from scheduler.model.actions import FreezeSiteTask, MoveSite, ProbeSite, ThawSit
 from scheduler.model.errors import SchedulerError
 from scheduler.model.site import Site, SitePhase, SiteStep, next_phase
 from scheduler.model.task import AllocationId
-from scheduler.settings.shared import Part, Shared
-from scheduler.sites.rendezvous import keeper_of
+from scheduler.settings.shared import Component, Shared
+from scheduler.sites.rendezvous import controller_of
 from scheduler.sites.replacement import SiteReplacement
-from scheduler.sites.site_state import HomeJobs, SiteState, address_of, started_as, wish_of
+from scheduler.sites.site_state import HomeJobs, SiteState, address_of, definition_hash, running_application
 from scheduler.sites.site_table import SiteTable
 
 RETRY_S = 30.0
 """How often another node is asked again to take a sleeping site."""
 
-BREAK_S, BREAK_S_MAX = 10.0, 600.0
+BACKOFF_S, BACKOFF_S_MAX = 10.0, 600.0
 """How long a failing site is given up the first time, and at most. The time doubles with each failure."""
 
-OTHER_WISHES_MAX = 3
+BACKOFF_BYPASSES_MAX = 3
 """After this many failures in a row even a changed wish waits for the circuit breaker's pause."""
 
-WRITE_LATER_S = 0.05
+WRITE_DELAY_S = 0.05
 """Nobody waits for the disk to know that a container was thawed: to thaw it again after a restart does no harm."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class SiteSteps(Part):
-    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, succession: SiteReplacement) -> None:
+class SiteSteps(Component):
+    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, replacement: SiteReplacement) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._sites = sites
-        self._succession = succession
+        self._replacement = replacement
 
-    def wake(self, fx: Effects, kept: SiteState, site: Site) -> None:
+    def wake(self, fx: Effects, state: SiteState, site: Site) -> None:
         """Submit the site's job; raises with nothing changed."""
-        self._sites.require_room_to_wake(site)
-        kept.job = self._succession.submit(fx, kept, site)
-        kept.attempt, kept.forgiven, kept.cpu_ns, kept.unfreezable, kept.wanted, kept.reason = 0, 0, 0, False, False, ""
-        kept.woken_unix_s, kept.runs, kept.refused, kept.moving = self._wall.unix_s(fx.now), wish_of(site), 0, False
-        if kept.phase is SitePhase.BROKEN:
-            self.step(fx, kept, SiteStep.MEND)
-        self.step(fx, kept, SiteStep.START)
+        self._sites.check_wake_limit(site)
+        state.job = self._replacement.submit(fx, state, site)
+        state.attempt, state.ignored_failures, state.cpu_ns, state.unfreezable, state.wake_pending, state.reason = (
+            0,
+            0,
+            0,
+            False,
+            False,
+            "",
+        )
+        state.woken_unix_s, state.running_version, state.rejected_version, state.moving = (
+            self._wall.unix_s(fx.now),
+            definition_hash(site),
+            0,
+            False,
+        )
+        if state.phase is SitePhase.BROKEN:
+            self.step(fx, state, SiteStep.MEND)
+        self.step(fx, state, SiteStep.START)
 
-    def may_wake(self, fx: Effects, kept: SiteState, site: Site) -> bool:
+    def can_wake(self, fx: Effects, state: SiteState, site: Site) -> bool:
         """Whether one that sleeps, or broke, may be started: after its pause, or as something that did not fail yet."""
-        other = kept.site.spec != site.spec and kept.failures <= OTHER_WISHES_MAX
-        again = kept.phase is SitePhase.BROKEN and (fx.now >= kept.broken_until_s or other)
-        return kept.phase is SitePhase.ASLEEP or again
+        spec_changed = state.site.spec != site.spec and state.failures <= BACKOFF_BYPASSES_MAX
+        can_retry = state.phase is SitePhase.BROKEN and (fx.now >= state.broken_until_s or spec_changed)
+        return state.phase is SitePhase.ASLEEP or can_retry
 
-    def begin_anew(self, fx: Effects, kept: SiteState, site: Site) -> None:
+    def resubmit(self, fx: Effects, state: SiteState, site: Site) -> None:
         """It is to be something else before its container got a place, which the old wish may never get."""
-        job = self._jobs.get(kept.job)
-        if job is None or not job.waiting or kept.next_job:
+        job = self._jobs.get(state.job)
+        if job is None or not job.waiting or state.next_job:
             return
-        old, kept.job = kept.job, self._succession.submit(fx, kept, site)
-        kept.attempt, kept.forgiven, kept.runs = 0, 0, wish_of(site)
+        old, state.job = state.job, self._replacement.submit(fx, state, site)
+        state.attempt, state.ignored_failures, state.running_version = 0, 0, definition_hash(site)
         self._sites.by_job.pop(old, None)
-        self._jobs.end(fx, old)
+        self._jobs.cancel_unfinished(fx, old)
 
-    def wake_again(self, fx: Effects, kept: SiteState) -> None:
+    def wake_again(self, fx: Effects, state: SiteState) -> None:
         """A request came while its container was ending, or the site is always on."""
-        kept.wanted = False
+        state.wake_pending = False
         try:
-            self.wake(fx, kept, kept.site)
+            self.wake(fx, state, state.site)
         except SchedulerError as error:
-            kept.reason, kept.wanted = str(error), kept.site.always_on
-            kept.changed(fx)
-            if kept.wanted:
-                self._timers.set(("site", kept.site.key), fx.now + RETRY_S)
+            state.reason, state.wake_pending = str(error), state.site.always_on
+            state.notify_changed(fx)
+            if state.wake_pending:
+                self._timers.set(("site", state.site.key), fx.now + RETRY_S)
         else:
-            self.write(fx, kept)
+            self.write(fx, state)
 
-    def hand_over(self, fx: Effects, kept: SiteState) -> None:
-        if kept.wanted:
-            self.wake_again(fx, kept)
+    def hand_over(self, fx: Effects, state: SiteState) -> None:
+        if state.wake_pending:
+            self.wake_again(fx, state)
             return
-        keeper = keeper_of(kept.site.key, self._view.living_nodes())
-        if keeper != self._me:
-            fx.act(MoveSite(kept.site, keeper))
-            self._timers.set(("site", kept.site.key), fx.now + RETRY_S)
+        controller = controller_of(state.site.key, self._view.alive_nodes())
+        if controller != self._me:
+            fx.act(MoveSite(state.site, controller))
+            self._timers.set(("site", state.site.key), fx.now + RETRY_S)
 
-    def probe(self, fx: Effects, kept: SiteState, job_id: int) -> None:
+    def probe(self, fx: Effects, state: SiteState, job_id: int) -> None:
         """Let the node probe whether the container answers, with one probe for an attempt at a time."""
         job = self._jobs.running_job(job_id)
         if job is None:
             return
         id_ = AllocationId(job_id, 0, job.task(0).attempt)
-        if id_ in kept.probed:
+        if id_ in state.probed:
             return
-        kept.probed = (*(each for each in kept.probed if each.job != job_id), id_)
-        site = kept.site
-        address, port = address_of(job.reach[0], started_as(job, site)[1])
+        state.probed = (*(each for each in state.probed if each.job != job_id), id_)
+        site = state.site
+        address, port = address_of(job.endpoints[0], running_application(job, site)[1])
         fx.act(ProbeSite(site.key, id_, address, port, site.ready_path, site.ready_s))
 
-    def freeze(self, fx: Effects, kept: SiteState) -> None:
-        kept.worked_s = fx.now - kept.awake_s
-        self.step(fx, kept, SiteStep.FREEZE)
-        kept.wanted = False
-        self.write(fx, kept)
-        fx.act(FreezeSiteTask(kept.site.key, AllocationId(kept.job, 0, kept.attempt), self.node(kept)))
+    def freeze(self, fx: Effects, state: SiteState) -> None:
+        state.last_awake_s = fx.now - state.awake_s
+        self.step(fx, state, SiteStep.FREEZE)
+        state.wake_pending = False
+        self.write(fx, state)
+        fx.act(FreezeSiteTask(state.site.key, AllocationId(state.job, 0, state.attempt), self.node(state)))
 
-    def thaw(self, fx: Effects, kept: SiteState) -> None:
-        self.step(fx, kept, SiteStep.THAW)
-        kept.wanted = False
-        fx.act(ThawSiteTask(kept.site.key, AllocationId(kept.job, 0, kept.attempt), self.node(kept)))
+    def thaw(self, fx: Effects, state: SiteState) -> None:
+        self.step(fx, state, SiteStep.THAW)
+        state.wake_pending = False
+        fx.act(ThawSiteTask(state.site.key, AllocationId(state.job, 0, state.attempt), self.node(state)))
 
-    def stop(self, fx: Effects, kept: SiteState) -> None:
-        self.step(fx, kept, SiteStep.STOP)
-        kept.wanted = False
-        self._succession.give_up(fx, kept)
-        self._jobs.end(fx, kept.job)
+    def stop(self, fx: Effects, state: SiteState) -> None:
+        self.step(fx, state, SiteStep.STOP)
+        state.wake_pending = False
+        self._replacement.cancel_successor(fx, state)
+        self._jobs.cancel_unfinished(fx, state.job)
 
-    def give_up(self, fx: Effects, kept: SiteState, why: str) -> None:
+    def open_breaker(self, fx: Effects, state: SiteState, reason: str) -> None:
         """Nobody is kept waiting for it for a while, twice as long each time."""
-        kept.failures += 1
-        pause_s = BREAK_S * 2.0 ** min(kept.failures - 1, 10)
-        kept.broken_until_s = fx.now + min(pause_s, BREAK_S_MAX)
-        kept.reason = why
-        self.step(fx, kept, SiteStep.BREAK)
-        job, kept.job, kept.probed = kept.job, 0, ()
+        state.failures += 1
+        pause_s = BACKOFF_S * 2.0 ** min(state.failures - 1, 10)
+        state.broken_until_s = fx.now + min(pause_s, BACKOFF_S_MAX)
+        state.reason = reason
+        self.step(fx, state, SiteStep.BREAK)
+        job, state.job, state.probed = state.job, 0, ()
         self._sites.by_job.pop(job, None)
-        self._jobs.end(fx, job)
-        self._succession.give_up(fx, kept)
-        self.write(fx, kept)
-        self.arm(kept)
+        self._jobs.cancel_unfinished(fx, job)
+        self._replacement.cancel_successor(fx, state)
+        self.write(fx, state)
+        self.arm(state)
 
-    def step(self, fx: Effects, kept: SiteState, step: SiteStep) -> None:
-        kept.phase = next_phase(kept.phase, step)
-        kept.awake_s = fx.now
-        kept.changed(fx)
+    def step(self, fx: Effects, state: SiteState, step: SiteStep) -> None:
+        state.phase = next_phase(state.phase, step)
+        state.awake_s = fx.now
+        state.notify_changed(fx)
 
-    def arm(self, kept: SiteState) -> None:
+    def arm(self, state: SiteState) -> None:
         """Set the timer for the site's next step if it stays unused."""
-        self._succession.arm(kept)
-        key = ("site", kept.site.key)
-        site = kept.site
-        if kept.phase is SitePhase.BROKEN and site.always_on:
-            self._timers.set(key, kept.broken_until_s)
+        self._replacement.arm(state)
+        key = ("site", state.site.key)
+        site = state.site
+        if state.phase is SitePhase.BROKEN and site.always_on:
+            self._timers.set(key, state.broken_until_s)
             return
-        if site.always_on or kept.open or kept.next_job or kept.phase not in (SitePhase.AWAKE, SitePhase.FROZEN):
-            if kept.phase is not SitePhase.ASLEEP:
+        if site.always_on or state.open or state.next_job or state.phase not in (SitePhase.AWAKE, SitePhase.FROZEN):
+            if state.phase is not SitePhase.ASLEEP:
                 self._timers.cancel(key)
             return
-        frozen = kept.phase is SitePhase.FROZEN or kept.unfreezable
-        due_s = kept.used_s + site.idle_s + (site.frozen_s if frozen else 0.0)
-        self._timers.set(key, max(due_s, kept.busy_until_s))
+        frozen = state.phase is SitePhase.FROZEN or state.unfreezable
+        due_s = state.used_s + site.idle_s + (site.frozen_s if frozen else 0.0)
+        self._timers.set(key, max(due_s, state.busy_until_s))
 
-    def write(self, fx: Effects, kept: SiteState) -> None:
-        fx.put(SITES, kept.site.key, _encode(kept.record()))
+    def write(self, fx: Effects, state: SiteState) -> None:
+        fx.put(SITES, state.site.key, _encode(state.record()))
 
-    def node(self, kept: SiteState) -> str:
-        job = self._jobs.get(kept.job)
+    def node(self, state: SiteState) -> str:
+        job = self._jobs.get(state.job)
         return job.task(0).node if job is not None else ""
 
-    def revision(self, fx: Effects) -> int:
+    def initial_revision(self, fx: Effects) -> int:
         """Return a first revision that is above all of this node's former lives."""
         return int(self._wall.unix_s(fx.now) * 1000)
 
-    def write_later(self, fx: Effects, kept: SiteState) -> None:
-        self._timers.set(("site_write", kept.site.key), fx.now + WRITE_LATER_S)
+    def write_later(self, fx: Effects, state: SiteState) -> None:
+        self._timers.set(("site_write", state.site.key), fx.now + WRITE_DELAY_S)

@@ -28,12 +28,12 @@ class AgentGossip:
         for name in machines.hosts:
             self._gossip.add(name)
 
-    def meet_all(self) -> None:
+    def introduce_all(self) -> None:
         """Let all know each other from the first moment on, as in a cluster that has run for a while."""
         nodes = list(self._gossip.nodes.values())
-        everybody = [node.machine.alive_message for node in nodes]
+        alive_messages = [node.machine.alive_message for node in nodes]
         for node in nodes:
-            node.perform(node.machine.adopt(self._machines.kernel.now, everybody))
+            node.perform(node.machine.adopt(self._machines.kernel.now, alive_messages))
         machines = self._machines
         for host in machines.hosts.values():
             for other in machines.hosts.values():

@@ -53,8 +53,8 @@ QUIET_S = 3600.0
 def quiet_config(quiet_s: float = QUIET_S, **settings: Any) -> SchedulerConfig:
     """What is told again and again only as a backstop is told seldom: a trace of a year has millions of seconds."""
     intervals = ("report", "holding", "census", "settings", "follow", "usage")
-    seldom = {f"{name}_interval_s": quiet_s for name in intervals}
-    return SchedulerConfig(**{"leader_publish_s": 60.0, "hold_ttl_s": 10 * quiet_s, **seldom, **settings})
+    long_intervals = {f"{name}_interval_s": quiet_s for name in intervals}
+    return SchedulerConfig(**{"leader_publish_s": 60.0, "hold_ttl_s": 10 * quiet_s, **long_intervals, **settings})
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class Machines:
         self.figures: Counter[str] = Counter()
         self.hosts = {host.name: host for host in hosts}
         self.listeners = [self.hosts[name] for name in listeners]
-        self._chance = self.kernel.random("loss")
+        self._loss_rng = self.kernel.random("loss")
 
     @property
     def unix_s(self) -> float:
@@ -113,7 +113,7 @@ class Machines:
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
         """A container ended."""
 
-    def on_answer(self, answer: object, event: Event) -> None:
+    def on_response(self, response: object, event: Event) -> None:
         """A machine answered what was submitted."""
 
     # --- agents
@@ -121,9 +121,9 @@ class Machines:
     def start_all(self) -> None:
         for host in self.hosts.values():
             self.start(host)
-        self.meet_all()
+        self.introduce_all()
 
-    def meet_all(self) -> None:
+    def introduce_all(self) -> None:
         for listener in self.listeners:
             for other in self.hosts.values():
                 if other is not listener:
@@ -138,7 +138,7 @@ class Machines:
         host.boot_epoch += 1
         host.agent = Scheduler(host.config, host.name, host.number, host.boot_epoch, self.links.seed)
         rows = {table: dict(entries) for table, entries in host.disk.items()}
-        self._carry_out(host, host.agent.restore(self.kernel.now, self.unix_s, rows))
+        self._apply_outcome(host, host.agent.restore(self.kernel.now, self.unix_s, rows))
         self.post(host, ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
         for id_, result in list(host.ended.items()):
             self.post(host, ContainerEnded(id_, result))
@@ -170,9 +170,9 @@ class Machines:
         if host not in self.listeners:
             self.listeners.append(host)
             self.introduce(host)
-            self.tell_all(host, MemberUp(host.name, host.number, host.boot_epoch))
+            self.broadcast(host, MemberUp(host.name, host.number, host.boot_epoch))
 
-    def tell_all(self, about: Host, event: Event) -> None:
+    def broadcast(self, about: Host, event: Event) -> None:
         for other in self.hosts.values():
             if other is not about:
                 self.post(other, event)
@@ -183,24 +183,24 @@ class Machines:
             self.figures["events"] += 1
             outcome = host.agent.handle(self.kernel.now, event)
             if outcome.answer is not None:
-                self.on_answer(outcome.answer, event)
-            self._carry_out(host, outcome)
+                self.on_response(outcome.answer, event)
+            self._apply_outcome(host, outcome)
 
-    def _carry_out(self, host: Host, outcome: Outcome) -> None:
+    def _apply_outcome(self, host: Host, outcome: Outcome) -> None:
         for change in outcome.changes:
             if isinstance(change, Put):
                 host.disk[change.table][change.key] = change.value
             else:
                 host.disk[change.table].pop(change.key, None)
         for action in outcome.actions:
-            self._act(host, action)
+            self._execute(host, action)
         assert host.agent is not None
         due_s = host.agent.next_timer()
         if due_s is not None and due_s < host.armed_s:
             host.armed_s = due_s
-            self.kernel.at(due_s, self._ring, host, due_s, host.boot_epoch)
+            self.kernel.at(due_s, self._on_timer, host, due_s, host.boot_epoch)
 
-    def _ring(self, host: Host, due_s: float, boot_epoch: int) -> None:
+    def _on_timer(self, host: Host, due_s: float, boot_epoch: int) -> None:
         if host.agent is None or host.boot_epoch != boot_epoch or due_s != host.armed_s:
             return
         host.armed_s = inf
@@ -209,9 +209,9 @@ class Machines:
             self.post(host, Timer())
         elif next_s is not None:
             host.armed_s = next_s
-            self.kernel.at(next_s, self._ring, host, next_s, boot_epoch)
+            self.kernel.at(next_s, self._on_timer, host, next_s, boot_epoch)
 
-    def _act(self, host: Host, action: Action) -> None:
+    def _execute(self, host: Host, action: Action) -> None:
         match action:
             case Send(to, message):
                 self._send(host, to, message)
@@ -234,7 +234,7 @@ class Machines:
             self.kernel.after(0.0, self.post, host, MessagesReceived(host.name, message))
             return
         self.figures["messages"] += 1
-        if self.links.loss and self._chance.random() < self.links.loss:
+        if self.links.loss and self._loss_rng.random() < self.links.loss:
             self.figures["lost"] += 1
             return
         self.kernel.after(self.links.latency_s, self.post, self.hosts[to], MessagesReceived(host.name, message))
@@ -259,13 +259,13 @@ class Machines:
         run_s = self.on_task_started(host, id_, allocation.spec)
         self.kernel.after(0.0, self.post, host, ContainerStarted(id_, self.unix_s))
         if run_s < inf:
-            self._run_on(host, id_, run_s)
+            self._schedule_exit(host, id_, run_s)
 
-    def _run_on(self, host: Host, id_: AllocationId, left_s: float) -> None:
+    def _schedule_exit(self, host: Host, id_: AllocationId, left_s: float) -> None:
         host.due_s[id_] = self.kernel.now + left_s
-        self.kernel.after(left_s, self._run_out, host, id_)
+        self.kernel.after(left_s, self._finish_if_due, host, id_)
 
-    def _run_out(self, host: Host, id_: AllocationId) -> None:
+    def _finish_if_due(self, host: Host, id_: AllocationId) -> None:
         """It has run for as long as it was to, unless it stood still meanwhile."""
         if host.due_s.get(id_, inf) <= self.kernel.now:
             self._end(host, id_, Result(exit_code=0))
@@ -274,13 +274,13 @@ class Machines:
         """What has no end of its own has infinitely much left."""
         if id_ in host.running:
             host.frozen_left_s.setdefault(id_, host.due_s.pop(id_, inf) - self.kernel.now)
-        why = "" if id_ in host.running else "the container is not running"
-        self.kernel.after(0.0, self.post, host, ContainerFrozen(id_, why))
+        reason = "" if id_ in host.running else "the container is not running"
+        self.kernel.after(0.0, self.post, host, ContainerFrozen(id_, reason))
 
     def _thaw(self, host: Host, id_: AllocationId) -> None:
         left_s = host.frozen_left_s.pop(id_, inf)
         if id_ in host.running and left_s < inf:
-            self._run_on(host, id_, left_s)
+            self._schedule_exit(host, id_, left_s)
         self.kernel.after(0.0, self.post, host, ContainerThawed(id_))
 
     def _end(self, host: Host, id_: AllocationId, result: Result) -> None:

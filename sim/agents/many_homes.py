@@ -34,13 +34,13 @@ from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
 from sim.replay.job_shapes import Host as Node
 from sim.replay.job_shapes import JobShapes
-from sim.replay.jobs import Ran, Schedule, Watch
+from sim.replay.jobs import RunInterval, Schedule, Watch
 from sim.replay.outages import Outage
 from sim.replay.workload import Details, Workload
 
 ATTEMPTS_MAX = 100
 """No job of a trace is given up because hosts failed."""
-BEGINS_S = 10.0
+TRACE_START_S = 10.0
 """The agents find each other before the trace begins."""
 FASTER_MAX = 1_000_000
 ONE_USER = Details("user")
@@ -86,7 +86,7 @@ class ManyHomes(Machines):
         self.workload = workload
         self.setting = setting
         self.starts: list[float | None] = [None] * len(workload)
-        self.ran: list[Ran] = []
+        self.ran: list[RunInterval] = []
         self._begun_s: dict[AllocationId, float] = {}
         config = _config(setting)
         nodes = setting.cluster or [Node(f"n{number}", 1) for number in range(1, setting.nodes + 1)]
@@ -98,15 +98,15 @@ class ManyHomes(Machines):
         # Those that take jobs or may come to lead hear gossip.
         listeners = dict.fromkeys([*homes, *(host.name for host in hosts[:LEADERS])])
         super().__init__(hosts, list(listeners), setting)
-        self._give_settings()
-        self._real = AgentGossip(self) if setting.real_gossip else None
+        self._install_settings()
+        self._real_gossip = AgentGossip(self) if setting.real_gossip else None
         self._homes = [self.hosts[name] for name in homes]
         self._tasks: dict[int, int] = {}
         self._waits_for: dict[int, int] = {}
         self._numbers: dict[int, int] = {}
         self.refused: set[int] = set()
 
-    def _give_settings(self) -> None:
+    def _install_settings(self) -> None:
         """Have all agents know the cluster's settings when they start."""
         entries = [SettingEntry(name, 1, 1, value) for name, value in self.setting.settings]
         for host in self.hosts.values():
@@ -118,28 +118,28 @@ class ManyHomes(Machines):
     @property
     def starts_s(self) -> list[float | None]:
         """When the last task of each job started, since the trace began; None: never."""
-        return [None if at_s is None else at_s - BEGINS_S for at_s in self.starts]
+        return [None if at_s is None else at_s - TRACE_START_S for at_s in self.starts]
 
     def run(self) -> None:
         """Play the whole workload, and then until everything has started and ended."""
         self.start_all()
-        self.kernel.at(BEGINS_S + self.workload.submit_s[0] / self.setting.faster, self._submit, 0)
+        self.kernel.at(TRACE_START_S + self.workload.submit_s[0] / self.setting.faster, self._submit, 0)
         nodes = list(self.hosts.values())
         for outage in self.setting.outages:
-            down_s, up_s = (BEGINS_S + each / self.setting.faster for each in outage[1:])
+            down_s, up_s = (TRACE_START_S + each / self.setting.faster for each in outage[1:])
             self.kernel.at(down_s, self._fail, nodes[outage.node])
             if up_s < inf:
                 self.kernel.at(up_s, self._restart, nodes[outage.node])
-        end_s = BEGINS_S + self.workload.submit_s[-1] / self.setting.faster
+        end_s = TRACE_START_S + self.workload.submit_s[-1] / self.setting.faster
         self.kernel.run_until(end_s)
         left = 0
-        last_s = max([BEGINS_S + each.down_s / self.setting.faster for each in self.setting.outages], default=0.0)
-        while (self._any_left() or self.kernel.now <= last_s) and left < 10_000:
-            self._tell(len(self.workload))
+        last_s = max([TRACE_START_S + each.down_s / self.setting.faster for each in self.setting.outages], default=0.0)
+        while (self._has_unstarted_jobs() or self.kernel.now <= last_s) and left < 10_000:
+            self._report_progress(len(self.workload))
             self.kernel.run_until(self.kernel.now + 3600 / self.setting.faster + 1)
             left += 1
 
-    def _any_left(self) -> bool:
+    def _has_unstarted_jobs(self) -> bool:
         return any(start_s is None and job not in self.refused for job, start_s in enumerate(self.starts))
 
     # --- clients
@@ -153,24 +153,24 @@ class ManyHomes(Machines):
             job += 1
             if job == len(work):
                 return
-            due_s = BEGINS_S + work.submit_s[job] / faster
+            due_s = TRACE_START_S + work.submit_s[job] / faster
             if due_s > self.kernel.now:
                 self.kernel.at(due_s, self._submit, job)
                 return
 
-    def _tell(self, submitted: int) -> None:
+    def _report_progress(self, submitted: int) -> None:
         """Tell the watcher of every job that is submitted, and of every hour after the last."""
         if self._watch is not None and not self._watch(submitted, self.kernel.now):
             raise Interrupted
 
     def _submit_one(self, job: int) -> None:
-        self._tell(job)
+        self._report_progress(job)
         work, faster = self.workload, self.setting.faster
-        home = next((home for home in self._turn(job) if home.agent is not None), None)
+        home = next((home for home in self._submission_order(job) if home.agent is not None), None)
         if home is None:
             self.kernel.after(self.setting.notice_s, self._submit_one, job)
             return
-        self._hear(home)
+        self._subscribe(home)
         details = self.setting.details(job)
         spec = self._shapes.job(work.needs[job], work.estimate_s[job] / faster, details)
         if spec is None:
@@ -183,77 +183,77 @@ class ManyHomes(Machines):
         except InvalidSpec:
             self.refused.add(job)
 
-    def _turn(self, job: int) -> Iterator[Host]:
+    def _submission_order(self, job: int) -> Iterator[Host]:
         """Return the nodes in the order in which a user tries them: the homes from the next on, then any other."""
-        place = job % len(self._homes)
-        return chain(self._homes[place:], self._homes[:place], self.hosts.values())
+        offset = job % len(self._homes)
+        return chain(self._homes[offset:], self._homes[:offset], self.hosts.values())
 
     # --- agents and hosts that die
 
     def _kill_leader(self) -> None:
         leader = next(host for host in self.hosts.values() if host.agent is not None)
         self.stop_agent(leader)
-        self._hear_next_leaders()
+        self._subscribe_next_leaders()
         self.figures["killed"] += 1
-        self._notice(leader, MemberDown(leader.name))
+        self._announce(leader, MemberDown(leader.name))
         self.kernel.after(self.setting.down_s, self._restart, leader)
 
     def _fail(self, host: Host) -> None:
         for job in {self._numbers[id_.job] for id_ in host.running}:
             self._waits_for[job], self.starts[job] = self._tasks[job], None
         for id_ in host.running:
-            self._note_ran(host, id_)
+            self._record_run(host, id_)
         self.lose(host)
-        self._hear_next_leaders()
+        self._subscribe_next_leaders()
         self.figures["failed"] += 1
-        if self._real is not None:
-            self._real.lost(host)
-        self._notice(host, MemberFailed(host.name))
+        if self._real_gossip is not None:
+            self._real_gossip.lost(host)
+        self._announce(host, MemberFailed(host.name))
 
     def _restart(self, host: Host) -> None:
         if host.agent is not None:
             return
         self.start(host)
-        if self._real is None:
+        if self._real_gossip is None:
             self.introduce(host)
-        self._notice(host, MemberUp(host.name, host.number, host.boot_epoch))
+        self._announce(host, MemberUp(host.name, host.number, host.boot_epoch))
 
     # --- gossip
 
-    def _hear_next_leaders(self) -> None:
+    def _subscribe_next_leaders(self) -> None:
         """Those that may come to lead now have to hear what is gossiped."""
         for host in islice((host for host in self.hosts.values() if host.agent is not None), LEADERS):
-            self._hear(host)
+            self._subscribe(host)
 
-    def _hear(self, host: Host) -> None:
-        if self._real is None:
+    def _subscribe(self, host: Host) -> None:
+        if self._real_gossip is None:
             self.listen(host)
 
-    def _notice(self, host: Host, event: Event) -> None:
+    def _announce(self, host: Host, event: Event) -> None:
         """All others come to know of a host's coming or going; real gossip finds out by itself."""
-        if self._real is None:
-            self.kernel.after(self.setting.notice_s, self.tell_all, host, event)
+        if self._real_gossip is None:
+            self.kernel.after(self.setting.notice_s, self.broadcast, host, event)
 
     def start(self, host: Host) -> None:
         host.published.clear()
         super().start(host)
-        if self._real is not None:
-            self._real.started(host)
+        if self._real_gossip is not None:
+            self._real_gossip.started(host)
 
     def stop_agent(self, host: Host) -> None:
         super().stop_agent(host)
-        if self._real is not None:
-            self._real.stopped(host)
+        if self._real_gossip is not None:
+            self._real_gossip.stopped(host)
 
-    def meet_all(self) -> None:
-        if self._real is not None:
-            self._real.meet_all()
+    def introduce_all(self) -> None:
+        if self._real_gossip is not None:
+            self._real_gossip.introduce_all()
         else:
-            super().meet_all()
+            super().introduce_all()
 
     def publish(self, host: Host, key: str, value: bytes, load: bool) -> None:
-        if self._real is not None:
-            self._real.published(host, key, value, load)
+        if self._real_gossip is not None:
+            self._real_gossip.published(host, key, value, load)
         else:
             super().publish(host, key, value, load)
 
@@ -269,11 +269,11 @@ class ManyHomes(Machines):
         return self.workload.run_s[job] / self.setting.faster
 
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
-        self._note_ran(host, id_)
+        self._record_run(host, id_)
 
-    def _note_ran(self, host: Host, id_: AllocationId) -> None:
-        begun_s = self._begun_s.pop(id_) - BEGINS_S
-        self.ran.append(Ran(begun_s, self.kernel.now - BEGINS_S, host.number - 1))
+    def _record_run(self, host: Host, id_: AllocationId) -> None:
+        begun_s = self._begun_s.pop(id_) - TRACE_START_S
+        self.ran.append(RunInterval(begun_s, self.kernel.now - TRACE_START_S, host.number - 1))
 
 
 def _config(setting: ManyHomesConfig) -> SchedulerConfig:
@@ -316,7 +316,7 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     except Interrupted:
         complete = False
     faster = setting.faster
-    until_s = (run.kernel.now - BEGINS_S) * faster
+    until_s = (run.kernel.now - TRACE_START_S) * faster
     name = f"{setting.queue_policy}, {setting.homes} homes{', real gossip' if setting.real_gossip else ''}"
     if setting.outages:
         name += f", {run.figures['failed']} failure{'s'[: run.figures['failed'] != 1]}"
@@ -324,5 +324,9 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
         None if at_s is None else max(at_s * faster, submit_s)
         for at_s, submit_s in zip(run.starts_s, workload.submit_s, strict=True)
     ]
-    ran = [] if setting.cluster else [Ran(each.start_s * faster, each.end_s * faster, each.node) for each in run.ran]
+    ran = (
+        []
+        if setting.cluster
+        else [RunInterval(each.start_s * faster, each.end_s * faster, each.node) for each in run.ran]
+    )
     return Schedule(workload, processors, name, False, exact, until_s, complete, run.figures["events"], ran)

@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from scheduler.core.records import ALLOCATIONS, JOBS, META, RANGE, TASKS, AllocationRecord, task_key
+from scheduler.core.records import ALLOCATIONS, JOBS, META, RANGE, TASKS, AllocationRecord, parse_task_key
 from scheduler.home.task_ranges import RangeRecord
 from scheduler.model.actions import Change, Put
 from scheduler.model.codec import decode
 from scheduler.model.errors import UnknownJob
-from scheduler.model.gossip import Leads, decode_gossip
+from scheduler.model.gossip import LeaderStatus, decode_gossip
 from scheduler.model.job import JobKind, JobRecord, JobSpec, OnLost, State
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import Admit, BindRange, EndedAck
-from scheduler.model.ranges import NumbersIn, size
+from scheduler.model.ranges import RangeSequence, size
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.schedule import run_key, run_of
+from scheduler.model.schedule import parse_run_key, run_key
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.fit import shortage
-from scheduler.queue.leader import NUMBERS
+from scheduler.queue.leader import NODE_NUMBER_RADIX
 from scheduler.views import JobView
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from sim.faults.host import Host
     from sim.faults.world import World
 
-GATHERING_MAX_S = 5.0
+GANG_START_MAX_S = 5.0
 """A gang whose home died while it started is whole again, or given up, after the first repeated messages."""
 
 Disk = dict[str, dict[str, bytes]]
@@ -46,7 +46,7 @@ _job = msgspec.msgpack.Decoder(JobRecord)
 _held = msgspec.msgpack.Decoder(AllocationRecord)
 
 
-def _late_ends_aside(old: TaskRecord, new: TaskRecord) -> TaskRecord:
+def _without_late_results(old: TaskRecord, new: TaskRecord) -> TaskRecord:
     """Of an attempt that was cancelled or replaced the measured end may come later, where there was none."""
     late = old.state is State.CANCELLED and old.result is None
     previous = tuple(
@@ -56,7 +56,7 @@ def _late_ends_aside(old: TaskRecord, new: TaskRecord) -> TaskRecord:
     return msgspec.structs.replace(new, result=None if late else new.result, previous=previous)
 
 
-class JobName(NamedTuple):
+class JobIdentity(NamedTuple):
     """What tells a job from another one of the same id."""
 
     home: str
@@ -99,12 +99,12 @@ class Checkers:
         self.in_ranges = 0
         self._bound: set[tuple[int, int]] = set()
         """Tasks that were in ranges: their first attempts are written down when they have begun, or may have."""
-        self._named: dict[int, JobName] = {}
+        self._identities: dict[int, JobIdentity] = {}
         self._homes: dict[int, str] = {}
-        self._ran: dict[AllocationId, JobName] = {}
+        self._ran: dict[AllocationId, JobIdentity] = {}
         self.lost: set[int] = set()
         """Jobs that their home's ledger does not know any more."""
-        self._gone_back: set[int] = set()
+        self._rolled_back: set[int] = set()
         """Jobs that stand as they did before: attempts since then are forgotten, and may be made anew."""
         self.clashed: set[int] = set()
         """Numbers that two nodes had at once."""
@@ -146,7 +146,7 @@ class Checkers:
         row = disk[JOBS].get(str(record.id.job))
         if change.key not in disk[META] and row is not None and _job.decode(row).held:
             self.report_violation("what is held does not start", f"{node} assigns {change.key} of a held job")
-        self._bound.update((record.id.job, index) for index in NumbersIn(record.indices))
+        self._bound.update((record.id.job, index) for index in RangeSequence(record.indices))
 
     def _job_dropped(self, node: str, key: str, disk: Disk) -> None:
         """Only history is forgotten: jobs of which every task has ended."""
@@ -154,44 +154,46 @@ class Checkers:
         rows = [_task.decode(disk[TASKS][f"{key}.{i}"]) for i in record.spec.indices() if f"{key}.{i}" in disk[TASKS]]
         # Of a job that is cancelled for what it waits for, and forgotten in the same moment, no row says so.
         doomed = not rows and bool(record.spec.queueing.after)
-        whole = record.cancelled or doomed or len(rows) + size(record.cancelled_tasks) == len(record.spec.indices())
-        if not all(row.state.final for row in rows) or not whole:
+        is_complete = (
+            record.cancelled or doomed or len(rows) + size(record.cancelled_tasks) == len(record.spec.indices())
+        )
+        if not all(row.state.final for row in rows) or not is_complete:
             self.report_violation("acknowledged is durable", f"{node} deletes job {key}, which has not finished")
-        if not self._forgets():
+        if not self._has_short_history():
             self.report_violation(
                 "acknowledged is durable", f"{node} deletes job {key} although its history is not full"
             )
 
-    def named_alone(self, node: str, change: Put, disk: Disk) -> None:
+    def on_isolated_job_write(self, node: str, change: Put, disk: Disk) -> None:
         """A home that is cut off, and whose name is another's, writes a job: none but its own directory has it."""
         job = int(change.key)
         self._homes.setdefault(job, node)
-        self.lost.update({job} if job not in self._gone_back else ())
+        self.lost.update({job} if job not in self._rolled_back else ())
         self._job_written(node, change, disk)
 
     def _job_written(self, node: str, change: Put, disk: Disk) -> None:
         record = _job.decode(change.value)
-        name = JobName(node, record.owner, record.spec.name, record.submitted_unix_s)
-        if self._named.setdefault(record.id, name) != name:
+        name = JobIdentity(node, record.owner, record.spec.name, record.submitted_unix_s)
+        if self._identities.setdefault(record.id, name) != name:
             self.report_violation(
                 "an id names one job for ever",
-                f"ID {record.id} is assigned to {name}, but was already assigned to {self._named[record.id]}",
+                f"ID {record.id} is assigned to {name}, but was already assigned to {self._identities[record.id]}",
             )
-            self._named[record.id] = name
-        schedule, moment = run_of(record.key)
-        scheduled = schedule and record.key == run_key(schedule, moment)  # Manual runs may share a second.
-        if scheduled and self._runs.setdefault((record.owner, schedule, moment), record.id) != record.id:
-            self.report_violation("one run a moment", f"{node} starts a second run of {schedule} for {moment}")
+            self._identities[record.id] = name
+        schedule, scheduled_time = parse_run_key(record.key)
+        scheduled = schedule and record.key == run_key(schedule, scheduled_time)  # Manual runs may share a second.
+        if scheduled and self._runs.setdefault((record.owner, schedule, scheduled_time), record.id) != record.id:
+            self.report_violation("one run a moment", f"{node} starts a second run of {schedule} for {scheduled_time}")
         old = disk[JOBS].get(change.key)
         if old is not None and _job.decode(old).cancelled and not _job.decode(change.value).cancelled:
             self.report_violation("acknowledged is durable", f"the cancellation of job {change.key} is undone")
 
     def _task_written(self, node: str, change: Put, disk: Disk) -> None:
-        job, index = task_key(change.key)
+        job, index = parse_task_key(change.key)
         new = _task.decode(change.value)
         raw = disk[TASKS].get(change.key)
         old = _task.decode(raw) if raw is not None else TaskRecord()
-        if old.state.final and old != _late_ends_aside(old, new):
+        if old.state.final and old != _without_late_results(old, new):
             self.report_violation(
                 "one attempt counts", f"task {change.key} changes from {old} to {new} after it has finished"
             )
@@ -208,8 +210,8 @@ class Checkers:
         row = disk[JOBS].get(str(job))
         if new.preempted != old.preempted:
             self._preempted(change.key, old, new, row)
-        told_late = new.attempt == FIRST_ATTEMPT and (job, index) in self._bound
-        if new.attempt > old.attempt and not told_late and row is not None and _job.decode(row).held:
+        is_reported_late = new.attempt == FIRST_ATTEMPT and (job, index) in self._bound
+        if new.attempt > old.attempt and not is_reported_late and row is not None and _job.decode(row).held:
             self.report_violation(
                 "what is held does not start", f"{node} starts an attempt of task {change.key}, whose job is held"
             )
@@ -236,14 +238,14 @@ class Checkers:
 
     def _result_written(self, id_: AllocationId, record: TaskRecord) -> None:
         real = self._results.get(id_)
-        if id_ in self._ran and self._ran[id_] != self._named[id_.job]:
+        if id_ in self._ran and self._ran[id_] != self._identities[id_.job]:
             self.report_violation(
                 "nobody sees what is not theirs",
-                f"{self._named[id_.job]} receives the result of {id_}, which ran for {self._ran[id_]}",
+                f"{self._identities[id_.job]} receives the result of {id_}, which ran for {self._ran[id_]}",
             )
         if id_.attempt != self._newest[(id_.job, id_.index)]:
             self.report_violation("one attempt counts", f"the result of the outdated attempt {id_} is accepted")
-        unseen = real is None and id_.job in self._gone_back
+        unseen = real is None and id_.job in self._rolled_back
         if record.state is State.SUCCEEDED and not unseen and (real is None or not real.success):
             self.report_violation(
                 "one attempt counts", f"{id_} is recorded as succeeded, but its container's result is {real}"
@@ -257,33 +259,37 @@ class Checkers:
         """A message leaves a node, after its changes are durable."""
         for item in decode(message, 1 << 30):
             if isinstance(item, Admit):
-                self._asking(node, item, disk)
+                self._check_admit(node, item, disk)
             elif isinstance(item, BindRange) and f"{RANGE}{item.id}" not in disk[META] and not self._was_bound(item):
                 self.report_violation("one attempt counts", f"{node} assigns range {item.id} before it is durable")
             elif isinstance(item, EndedAck):
-                self._taking(node, item, disk)
+                self._check_ended_ack(node, item, disk)
 
     def _was_bound(self, item: BindRange) -> bool:
         """Its row may be gone again with the same commit."""
-        return self._forgets() or (item.id.job, item.order.spec.indices()[item.places[0][0]]) in self._bound
+        return (
+            self._has_short_history() or (item.id.job, item.request.spec.indices()[item.positions[0][0]]) in self._bound
+        )
 
-    def _asking(self, node: str, item: Admit, disk: Disk) -> None:
-        if str(item.job) not in disk[JOBS] and not self._forgets():
+    def _check_admit(self, node: str, item: Admit, disk: Disk) -> None:
+        if str(item.job) not in disk[JOBS] and not self._has_short_history():
             self.report_violation(
                 "acknowledged is durable", f"{node} requests admission for job {item.job} before it is durable"
             )
         for index, attempt in item.tasks:
             raw = disk[TASKS].get(f"{item.job}.{index}")
-            if (raw is None and not self._forgets()) or (raw is not None and _task.decode(raw).attempt < attempt):
+            if (raw is None and not self._has_short_history()) or (
+                raw is not None and _task.decode(raw).attempt < attempt
+            ):
                 self.report_violation(
                     "one attempt counts",
                     f"{node} requests admission for {item.job}.{index}.{attempt} before it is durable",
                 )
 
-    def _taking(self, node: str, item: EndedAck, disk: Disk) -> None:
+    def _check_ended_ack(self, node: str, item: EndedAck, disk: Disk) -> None:
         for id_ in item.ids:
             raw = disk[TASKS].get(f"{id_.job}.{id_.index}")
-            if raw is None or id_.job in self._gone_back:
+            if raw is None or id_.job in self._rolled_back:
                 continue
             record = _task.decode(raw)
             if record.attempt == id_.attempt and record.state is State.PENDING and record.node:
@@ -291,15 +297,17 @@ class Checkers:
                     "acknowledged is durable", f"{node} acknowledges the result of {id_} before it is durable"
                 )
 
-    def _forgets(self) -> bool:
+    def _has_short_history(self) -> bool:
         return self._world.plan.features.short_history
 
     def published(self, node: str, boot_epoch: int, key: str, value: bytes) -> None:
         """A node gossips something about itself."""
         if key == "leader":
-            epoch = decode_gossip(value, Leads).epoch
+            epoch = decode_gossip(value, LeaderStatus).epoch
             holder = self._epochs.setdefault(epoch, (node, boot_epoch))
-            clashes = epoch % NUMBERS in self.clashed  # real lives are told apart by seconds, not by small counts
+            clashes = (
+                epoch % NODE_NUMBER_RADIX in self.clashed
+            )  # real lives are told apart by seconds, not by small counts
             if holder != (node, boot_epoch) and not clashes:
                 self.report_violation(
                     "no epoch twice",
@@ -314,23 +322,23 @@ class Checkers:
 
     def ledger_replaced(self, host: Host) -> list[int]:
         """A host has another ledger: what is promised is what it says. Return the acknowledged jobs that it has."""
-        mine = {job for job, home in self._homes.items() if home == host.name}
-        kept = {job for job in mine if str(job) in host.disk[JOBS]}
-        self.lost |= mine - kept
-        self._gone_back |= kept
-        for id_ in [id_ for id_ in self._results if id_.job in kept]:
+        homed_here = {job for job, home in self._homes.items() if home == host.name}
+        surviving = {job for job in homed_here if str(job) in host.disk[JOBS]}
+        self.lost |= homed_here - surviving
+        self._rolled_back |= surviving
+        for id_ in [id_ for id_ in self._results if id_.job in surviving]:
             del self._results[id_]
-        for key in [key for key in self._newest if key[0] in mine]:
+        for key in [key for key in self._newest if key[0] in homed_here]:
             row = host.disk[TASKS].get(f"{key[0]}.{key[1]}")
             self._newest[key] = _task.decode(row).attempt if row is not None else 0
-        return [job for job in self.acknowledged if job in kept]
+        return [job for job in self.acknowledged if job in surviving]
 
     # --- containers
 
     def starting(self, node: str, allocation: Allocation, *, in_range: bool = False) -> None:
         id_ = allocation.id
         self.in_ranges += in_range
-        if id_ in self.started and id_.job not in self._gone_back:
+        if id_ in self.started and id_.job not in self._rolled_back:
             self.report_violation(
                 "one attempt counts", f"{id_} starts on {node}, but it started on {self.started[id_]} already"
             )
@@ -342,8 +350,8 @@ class Checkers:
                 "a home is the only writer of its jobs",
                 f"{id_} was requested by {allocation.home}, which is not its home",
             )
-        if id_.job in self._named:
-            self._ran[id_] = self._named[id_.job]
+        if id_.job in self._identities:
+            self._ran[id_] = self._identities[id_.job]
         if not in_range and str(id_) not in self._world.hosts[node].disk[ALLOCATIONS]:
             self.report_violation("nothing leaks", f"{id_} starts on {node} without a durable allocation")
         if allocation.spec.files == VOLUME and node not in self._world.volumes.values():
@@ -351,14 +359,14 @@ class Checkers:
                 "nothing moves away from its data", f"{id_} starts on {node}, which does not have its volume"
             )
         queueing = allocation.spec.queueing
-        met = [self._met(each, id_.index) for each in queueing.after]
+        met = [self._is_satisfied(each, id_.index) for each in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
             self.report_violation(
                 "dependencies are respected", f"{id_} starts on {node} before {queueing.after} is met: {met}"
             )
         self._requests[id_] = allocation.spec.request
         self._load[node] = self._load[node] + allocation.spec.request
-        self._within(node)
+        self._check_capacity(node)
 
     def amended(self, node: str, allocation: Allocation) -> None:
         """A running container takes another amount from now on."""
@@ -373,13 +381,13 @@ class Checkers:
             self.report_violation(
                 "nobody stands for nobody", f"{id_} is frozen on {node}, but the node's ledger does not record this"
             )
-        over = self._world.spec(job)
-        if over is not None and _tier(over) <= _tier(spec):
+        preemptor = self._world.spec(job)
+        if preemptor is not None and _tier(preemptor) <= _tier(spec):
             self.report_violation(
                 "only lower tiers give way", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
-        alone = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
-        if not alone or spec.time_limit_s is not None:
+        is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
+        if not is_freezable or spec.time_limit_s is not None:
             self.report_violation(
                 "what is frozen loses nothing", f"{id_} is frozen although it is not eligible for freezing"
             )
@@ -395,9 +403,9 @@ class Checkers:
     def _count(self, node: str, id_: AllocationId, amount: Resources) -> None:
         old, self._requests[id_] = self._requests[id_], amount
         self._load[node] = self._load[node] - old + amount
-        self._within(node)
+        self._check_capacity(node)
 
-    def _within(self, node: str) -> None:
+    def _check_capacity(self, node: str) -> None:
         short = shortage(self._load[node], self._world.permitted(node) + WHOLE)
         if short is not None:
             self.report_violation(
@@ -407,15 +415,15 @@ class Checkers:
 
     def _starting_single(self, id_: AllocationId) -> None:
         home, world = self._homes.get(id_.job), self._world
-        alone = [each for each in world.recluses if each.name != home]
-        for host in (*world.hosts.values(), *alone, *world.stand_ins.cut_off.values()):
+        isolated = [each for each in world.isolated_hosts if each.name != home]
+        for host in (*world.hosts.values(), *isolated, *world.failovers.isolated.values()):
             for other, container in host.containers.items():
                 if (other.job, other.index) == (id_.job, id_.index) and container.result is None:
                     self.report_violation(
                         "a single job never runs twice", f"{id_} starts while {other} runs on {host.name}"
                     )
 
-    def _met(self, dependency: Dependency, index: int) -> bool:
+    def _is_satisfied(self, dependency: Dependency, index: int) -> bool:
         """Judge a dependency by the disk of the other job's home; what was forgotten there has ended. Who took a number
         without knowing whose it was does not know the other's jobs either, until the two meet. Ids of elements of
         arrays are not judged: no plan names one."""
@@ -423,19 +431,19 @@ class Checkers:
             return True
         disk = self._world.hosts[self._homes[dependency.job]].disk
         raw = disk[JOBS].get(str(dependency.job))
-        if raw is None or dependency.job in self._gone_back or home_number(dependency.job) in self.clashed:
+        if raw is None or dependency.job in self._rolled_back or home_number(dependency.job) in self.clashed:
             return True
         job = _job.decode(raw)
         rows = {i: disk[TASKS].get(f"{job.id}.{i}") for i in job.spec.indices()}
         tasks = {i: _task.decode(row) for i, row in rows.items() if row is not None}
-        whole = job.cancelled or len(tasks) + size(job.cancelled_tasks) == len(rows)
-        ended = whole and all(task.state.final for task in tasks.values())
+        is_complete = job.cancelled or len(tasks) + size(job.cancelled_tasks) == len(rows)
+        ended = is_complete and all(task.state.final for task in tasks.values())
         succeeded = len(tasks) == len(rows) and all(task.state is State.SUCCEEDED for task in tasks.values())
         match dependency.kind:
             case After.CORRESPONDING:
                 return index in tasks and tasks[index].state is State.SUCCEEDED
             case After.AFTER:
-                return whole and all(task.attempt for task in tasks.values() if not task.state.final)
+                return is_complete and all(task.attempt for task in tasks.values() if not task.state.final)
             case After.OK:
                 return ended and succeeded
             case After.NOT_OK:
@@ -448,7 +456,7 @@ class Checkers:
         self._results[id_] = result
         self._load[node] = self._load[node] - self._requests[id_]
 
-    def ended_alone(self, id_: AllocationId, result: Result | None) -> None:
+    def on_isolated_container_exit(self, id_: AllocationId, result: Result | None) -> None:
         """A container ended on a host that is cut off, and whose name is another's."""
         self._results[id_] = result
 
@@ -466,7 +474,11 @@ class Checkers:
         """No container of an outdated attempt, nor of a cancelled job, has survived."""
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
-                if container.result is None and container.since_s < healed_s and self._outdated(container.allocation):
+                if (
+                    container.result is None
+                    and container.since_s < healed_s
+                    and self._is_outdated(container.allocation)
+                ):
                     self.report_violation(
                         "one attempt counts", f"{id_} still runs on {host.name}, though it is outdated"
                     )
@@ -492,14 +504,14 @@ class Checkers:
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
                 home = self._world.hosts[container.allocation.home]
-                if container.allocation.spec.gang is None or home.lost or self._outdated(container.allocation):
+                if container.allocation.spec.gang is None or home.lost or self._is_outdated(container.allocation):
                     continue
                 ranks[(home.name, id_.job)].add(id_.index)
-                if container.since_s > now - GATHERING_MAX_S:
+                if container.since_s > now - GANG_START_MAX_S:
                     fresh.add(id_.job)
         for (name, job), started in ranks.items():
             disk = self._world.hosts[name].disk
-            if job in fresh or job in self._gone_back or str(job) not in disk[JOBS]:
+            if job in fresh or job in self._rolled_back or str(job) not in disk[JOBS]:
                 continue  # of one that stands as it did before, what ended since may lie about unclaimed
             members = set(_job.decode(disk[JOBS][str(job)]).spec.indices())
             rows = {rank: disk[TASKS].get(f"{job}.{rank}") for rank in members}
@@ -509,7 +521,7 @@ class Checkers:
                     "gangs start whole or not at all", f"only ranks {sorted(started)} of job {job} are running"
                 )
 
-    def _outdated(self, allocation: Allocation) -> bool:
+    def _is_outdated(self, allocation: Allocation) -> bool:
         id_, home = allocation.id, self._world.hosts[allocation.home]
         raw = home.disk[TASKS].get(f"{id_.job}.{id_.index}")
         if raw is None or home.lost:
@@ -532,13 +544,13 @@ class Checkers:
     def _check_host(self, host: Host) -> None:
         """Ends that a lost home or ledger can't take any more are kept; anything else is a leak."""
         for id_, container in host.containers.items():
-            kept = container.result is not None and id_.job in self.lost
-            if not kept and not self._world.hosts[container.allocation.home].lost:
+            is_unclaimable = container.result is not None and id_.job in self.lost
+            if not is_unclaimable and not self._world.hosts[container.allocation.home].lost:
                 self.report_violation("nothing leaks", f"container {id_} is left on {host.name}")
         for key, row in host.disk[ALLOCATIONS].items():
             held = _held.decode(row)
-            kept = held.result is not None and held.allocation.id.job in self.lost
-            if not kept and not self._world.hosts[held.allocation.home].lost:
+            is_unclaimable = held.result is not None and held.allocation.id.job in self.lost
+            if not is_unclaimable and not self._world.hosts[held.allocation.home].lost:
                 self.report_violation("nothing leaks", f"allocation {key} is left in the ledger of {host.name}")
         for work in (each.work for each in host.workers.ranges.values()):
             if work.id.job not in self.lost and not self._world.hosts[work.home].lost:
@@ -548,13 +560,13 @@ class Checkers:
                 self.report_violation("nothing leaks", f"{key} is left in the ledger of {host.name}")
         self._check_agent(host.name)
 
-    def unfinished(self) -> bool:
+    def has_unfinished_jobs(self) -> bool:
         """Whether some acknowledged job that could run has not ended, as its home sees it."""
         views = (self._view(job, node) for job, node in self.acknowledged.items() if job not in self.lost)
-        return any(view is not None and self._can_go_on(view) for view in views)
+        return any(view is not None and self._can_progress(view) for view in views)
 
-    def _can_go_on(self, view: JobView) -> bool:
-        return view.state is State.RUNNING or (not view.state.final and self._world.possible(view.spec))
+    def _can_progress(self, view: JobView) -> bool:
+        return view.state is State.RUNNING or (not view.state.final and self._world.is_runnable(view.spec))
 
     def _view(self, job_id: int, node: str) -> JobView | None:
         """A job as its home shows it; None when the home has dropped it, or has no agent."""
@@ -569,13 +581,13 @@ class Checkers:
         assert agent is not None
         for node in agent.nodes():
             committed = node.report.committed if node.report is not None else Resources()
-            excused = self._world.hosts[node.name].lost or self._orphans(node.name)
+            excused = self._world.hosts[node.name].lost or self._has_orphans(node.name)
             if any(amount for _, amount in committed.items()) and not excused:
                 self.report_violation("nothing leaks", f"{name} still sees {committed} committed on {node.name}")
         for claim in agent.claims():
             self.report_violation("nothing leaks", f"{name} still claims {claim}")
 
-    def _orphans(self, node: str) -> bool:
+    def _has_orphans(self, node: str) -> bool:
         """Whether containers of a lost home run on a node; they may run on."""
         containers = self._world.hosts[node].containers.values()
         return any(each.result is None and self._world.hosts[each.allocation.home].lost for each in containers)
@@ -584,7 +596,7 @@ class Checkers:
         host = self._world.hosts[node]
         job = self._view(job_id, node)
         if job is None:
-            if not self._forgets() or str(job_id) in host.disk[JOBS]:
+            if not self._has_short_history() or str(job_id) in host.disk[JOBS]:
                 self.report_violation("acknowledged is durable", f"{node} has lost job {job_id}")
             return
         for task in job.tasks:
@@ -593,7 +605,7 @@ class Checkers:
                 continue
             if job_id in self.cancelled:
                 self.report_violation("acknowledged is durable", f"{name} is {task.state}, though its job is cancelled")
-            elif self._world.possible(job.spec):
+            elif self._world.is_runnable(job.spec):
                 self.report_violation("everything ends", f"{name} on {task.node!r} is {task.state}: {task.reason}")
             elif not task.reason:
                 self.report_violation("nothing waits without a reason", f"{name} is pending without a reason")

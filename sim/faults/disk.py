@@ -28,11 +28,11 @@ class CommitLog:
     lost: int = 0
     _unsynced: list[list[Undo]] = field(default_factory=list)
 
-    def commit(self, disk: Tables, changes: Sequence[Change], about_to: Callable[[Change], None]) -> None:
+    def commit(self, disk: Tables, changes: Sequence[Change], before_change: Callable[[Change], None]) -> None:
         """Write changes as one commit; `about_to` hears of each before it is there."""
         undo: list[Undo] = []
         for change in changes:
-            about_to(change)
+            before_change(change)
             undo.append((change.table, change.key, disk[change.table].get(change.key)))
             if isinstance(change, Put):
                 disk[change.table][change.key] = change.value
@@ -43,10 +43,10 @@ class CommitLog:
         elif undo:
             self._unsynced = [*self._unsynced[-UNSYNCED_MAX + 1 :], undo]
 
-    def lose_power(self, disk: Tables, chance: random.Random) -> int:
+    def lose_power(self, disk: Tables, rng: random.Random) -> int:
         """Undo any number of the last commits that were not synced; returns how many."""
-        kept = chance.randint(0, len(self._unsynced))
-        lost, self._unsynced = self._unsynced[kept:], []
+        surviving = rng.randint(0, len(self._unsynced))
+        lost, self._unsynced = self._unsynced[surviving:], []
         for table, key, before in (each for commit in reversed(lost) for each in reversed(commit)):
             if before is None:
                 disk[table].pop(key, None)

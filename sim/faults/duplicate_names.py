@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from sim.faults.checkers import Disk
     from sim.faults.world import World
 
-ALONE = JobSpec("alone", ("true",), Resources(50, 32 << 20))
-NOTICED_S = 1.5
+ISOLATED_JOB = JobSpec("alone", ("true",), Resources(50, 32 << 20))
+DETECTION_S = 1.5
 """So long it takes to believe that all others are gone; and, in reach again, to hear of the namesake."""
 
 
@@ -39,21 +39,21 @@ def begin(world: World, name: str, lasts_s: float, *, copied: bool) -> None:
     for id_ in (*(id_ for id_, each in former.containers.items() if each.result is None), *in_ranges):
         world.checks.container_ended(name, id_, None)
     world.hosts[name], copy = new, former.ledger.copy()
-    recluse = _Recluse(world, former)
-    former.world = cast("World", recluse)
-    world.recluses.append(former)
+    isolated_world = _IsolatedWorld(world, former)
+    former.world = cast("World", isolated_world)
+    world.isolated_hosts.append(former)
     if copied:
-        new.ledger.put_back(copy, whole=True)
+        new.ledger.restore(copy, whole=True)
     else:
         new.ledger.lose()
     world.members.joined(new)
     after = world.kernel.after
     after(0.5, new.start)
-    after(NOTICED_S, recluse.lose_others)
+    after(DETECTION_S, isolated_world.fail_peers)
     for delay_s in (0.1, 0.6, 2.0):
-        after(delay_s, former.ask, SubmitJob("alone", ALONE, former.unix()), lambda _: None)
-    after(lasts_s + NOTICED_S, recluse.meet_others)
-    after(lasts_s + 2 * NOTICED_S, end, former)
+        after(delay_s, former.request, SubmitJob("alone", ISOLATED_JOB, former.unix()), lambda _: None)
+    after(lasts_s + DETECTION_S, isolated_world.reconnect)
+    after(lasts_s + 2 * DETECTION_S, end, former)
 
 
 def end(former: Host) -> None:
@@ -62,15 +62,18 @@ def end(former: Host) -> None:
     former.up = False
 
 
-class _Recluse:
+class _IsolatedWorld:
     """What a host that is cut off sees of its world: itself. It has no endpoint any more, for its name is another's."""
 
     def __init__(self, world: World, host: Host) -> None:
         self._world = world
         self._host = host
-        self._in_reach = False
+        self._is_connected = False
         ranges = [each.work for each in host.workers.ranges.values()]
-        self._before = {*host.containers, *(work.allocation(index).id for work in ranges for index in work.indices())}
+        self._earlier_allocations = {
+            *host.containers,
+            *(work.allocation(index).id for work in ranges for index in work.indices()),
+        }
         self.kernel, self.config, self.plan = world.kernel, world.config, world.plan
         self.note, self.note_message, self.count = world.note, world.note_message, world.count
         self.hosts: defaultdict[str, Host] = defaultdict(lambda: host)
@@ -83,26 +86,26 @@ class _Recluse:
     def committing(self, name: str, change: Change, disk: Disk) -> None:
         """It writes: of its jobs the ids count."""
         if isinstance(change, Put) and change.table == JOBS:
-            self._world.checks.named_alone(name, change, disk)
+            self._world.checks.on_isolated_job_write(name, change, disk)
 
     def container_ended(self, name: str, id_: AllocationId, result: Result | None) -> None:
         """Its word on what it ran for others may still count; what it began since was for itself."""
-        if id_ in self._before:
-            self._world.checks.ended_alone(id_, result)
+        if id_ in self._earlier_allocations:
+            self._world.checks.on_isolated_container_exit(id_, result)
 
     def send(self, source: str, target: str, message: bytes) -> None:
         """It speaks, and is heard once it is in reach again; answers go to its namesake."""
-        if self._in_reach:
+        if self._is_connected:
             self._world.network.send(source, target, message)
 
-    def lose_others(self) -> None:
+    def fail_peers(self) -> None:
         """It believes everybody else lost."""
         for other in self._others():
             self._host.post(MemberFailed(other.name))
 
-    def meet_others(self) -> None:
+    def reconnect(self) -> None:
         """It is in reach again, and does not know yet that its name is taken."""
-        self._in_reach = True
+        self._is_connected = True
         for other in self._others():
             if other.agent is not None:
                 self._host.post(MemberUp(other.name, other.number, other.boot_epoch, other.timelines()))

@@ -20,14 +20,14 @@ LEASE_S = 1.5
 """For so long at least a home that is silent still holds its record."""
 
 
-class StandIns:
+class Failovers:
     """Of one world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.in_etcd = set(world.plan.nodes) if world.plan.features.protected else set[str]()
         """The homes whose record is there."""
-        self.cut_off: dict[str, Host] = {}
+        self.isolated: dict[str, Host] = {}
         """Hosts that nobody reaches, nor they etcd. What they run goes on."""
 
     def move(self, host: Host, lasts_s: float) -> None:
@@ -47,57 +47,57 @@ class StandIns:
         host.lose_power()
         if host.name not in self.in_etcd:
             host.lost = True
-        elif self.cut_off.get(host.name) is host:
-            del self.cut_off[host.name]
+        elif self.isolated.get(host.name) is host:
+            del self.isolated[host.name]
         else:
             self._replace(host)
 
-    def strike(self, host: Host, lasts_s: float) -> None:
+    def isolate(self, host: Host, lasts_s: float) -> None:
         """Cut a host off for a while."""
-        if host.agent is not None and host.name in self.in_etcd and host.name not in self.cut_off:
+        if host.agent is not None and host.name in self.in_etcd and host.name not in self.isolated:
             host.crash()
             self._world.set_host(host.name, up=False)
-            self.cut_off[host.name] = host
+            self.isolated[host.name] = host
             self._replace(host)
-            self._world.kernel.after(LEASE_S + lasts_s, self._give_back, host.name)
+            self._world.kernel.after(LEASE_S + lasts_s, self._fail_back, host.name)
 
     def heal(self) -> None:
         """All that are cut off are back, and all that are lost are stood in for."""
-        for name in list(self.cut_off):
-            self._give_back(name)
+        for name in list(self.isolated):
+            self._fail_back(name)
         for host in list(self._world.hosts.values()):
             if host.replaced:
-                self._carry_on(host)
+                self._take_over(host)
 
     def _replace(self, host: Host) -> None:
         host.replaced = True
-        self._world.kernel.after(LEASE_S, self._carry_on, host)
+        self._world.kernel.after(LEASE_S, self._take_over, host)
 
-    def _carry_on(self, lost: Host) -> None:
+    def _take_over(self, lost: Host) -> None:
         """Start an agent with the home's name, number and record, and nothing to offer."""
         world, name = self._world, lost.name
         if world.hosts[name] is not lost or not lost.replaced:
             return
         world.note(name, "another host takes over this home")
-        stand_in = Host(world, name, lost.number, Resources(), lost.labels, lost.skew_s / 2, slow=False)
-        stand_in.boot_epoch = lost.boot_epoch
-        stand_in.ledger.take_over(lost.ledger)
-        world.hosts[name] = stand_in
-        world.members.joined(stand_in)
+        failover_host = Host(world, name, lost.number, Resources(), lost.labels, lost.skew_s / 2, slow=False)
+        failover_host.boot_epoch = lost.boot_epoch
+        failover_host.ledger.take_over(lost.ledger)
+        world.hosts[name] = failover_host
+        world.members.joined(failover_host)
         world.set_host(name, up=True)
-        stand_in.start()
+        failover_host.start()
 
-    def _give_back(self, name: str) -> None:
-        world, host = self._world, self.cut_off.pop(name, None)
+    def _fail_back(self, name: str) -> None:
+        world, host = self._world, self.isolated.pop(name, None)
         if host is None:
             return
-        stand_in = world.hosts[name]
-        if stand_in is not host:
+        failover_host = world.hosts[name]
+        if failover_host is not host:
             world.note(name, "the original host is back")
-            stand_in.crash()
-            stand_in.replaced = True
-            host.boot_epoch = stand_in.boot_epoch
-            host.ledger.take_over(stand_in.ledger)
+            failover_host.crash()
+            failover_host.replaced = True
+            host.boot_epoch = failover_host.boot_epoch
+            host.ledger.take_over(failover_host.ledger)
             world.hosts[name] = host
             world.members.joined(host)
         host.replaced, host.up = False, True

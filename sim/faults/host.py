@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from scheduler import Scheduler
 from scheduler.core.records import ALLOCATIONS, TABLES, AllocationRecord, encode_allocation, read_table
-from scheduler.executor.clock_check import AGREE_S
+from scheduler.executor.clock_check import SKEW_MAX_S
 from scheduler.model.actions import (
     Action,
     Change,
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from sim.faults.world import World
 
 STEP_S = 1e-6
-GATHER_S = 0.02
+EVENT_BATCH_S = 0.02
 """What containers do is heard at once after a rest, and then so often, as in node/driver/driver.py."""
 MEASURED_EVERY_S = 2.0
 
@@ -82,7 +82,7 @@ class Container:
     started_unix_s: float = 0.0
     frozen: bool = False
     stopping: bool = False
-    unheard: bool = False
+    untracked: bool = False
     left_s: float = 0.0
     due_s: float = 0.0
     outcome: Result | None = None
@@ -94,7 +94,7 @@ class Container:
 @dataclass(slots=True)
 class _Queued:
     outcome: Outcome
-    answer: Callable[[object], object] | None = None
+    on_response: Callable[[object], object] | None = None
 
 
 @dataclass(eq=False)
@@ -116,16 +116,16 @@ class Host:
     containers: dict[AllocationId, Container] = field(default_factory=dict)
     published: dict[str, tuple[int, bytes]] = field(default_factory=dict)
     ahead_s: float = 0.0
-    images_away: bool = False
+    images_unavailable: bool = False
     crash_steps: int | None = None
     commits: CommitLog = field(default_factory=CommitLog)
-    _life: int = 0
+    _generation: int = 0
     _queue: list[_Queued] = field(default_factory=list)
     _busy: bool = False
     _timer: Handle | None = None
-    _unheard: list[ContainerEvent] = field(default_factory=list)
-    _gathers: bool = False
-    _over: set[AllocationId] = field(default_factory=set)
+    _pending_events: list[ContainerEvent] = field(default_factory=list)
+    _is_batching: bool = False
+    _exited: set[AllocationId] = field(default_factory=set)
     _latest_s: float = 0.0
 
     def __post_init__(self) -> None:
@@ -154,10 +154,10 @@ class Host:
         unix_s = self.unix() if self.world.plan.features.wrong_clocks else 0.0
         self.post(ResourcesMeasured(self.capacity, self.capacity, Resources(), self.labels, unix_s=unix_s))
 
-    def _measure_on(self, life: int) -> None:
-        if life == self._life:
+    def _measure_periodically(self, generation: int) -> None:
+        if generation == self._generation:
             self._measure()
-            self.world.kernel.after(MEASURED_EVERY_S, self._measure_on, life)
+            self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, generation)
 
     def timelines(self) -> tuple[Timeline, ...]:
         """What its card says of it as a home."""
@@ -176,8 +176,8 @@ class Host:
         self.agent = Scheduler(self.world.config, self.name, self.number, self.boot_epoch, self.world.plan.seed)
         ranges = self.workers.recover()
         for id_, container in self.containers.items():
-            if container.unheard:
-                container.unheard = False
+            if container.untracked:
+                container.untracked = False
                 self.disk[ALLOCATIONS].setdefault(str(id_), encode_allocation(AllocationRecord(container.allocation)))
         rows = {table: dict(entries) for table, entries in self.disk.items()}
         self._enqueue(self.agent.restore(self.clock(), self.unix(), rows))
@@ -190,10 +190,10 @@ class Host:
         self.world.network.attach(self.name, on_datagram=self._on_datagram)
         self._measure()
         if self.world.plan.features.wrong_clocks:
-            self.world.kernel.after(MEASURED_EVERY_S, self._measure_on, self._life)
+            self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, self._generation)
         self._recover()
         self.world.members.started(self)
-        self._arm()
+        self._arm_timer()
 
     def _recover(self) -> None:
         known = [each for each in read_table(self.disk, ALLOCATIONS, AllocationRecord).values() if each.result is None]
@@ -215,11 +215,11 @@ class Host:
         self.agent = None
         self.world.members.stopped(self)
         self.crash_steps = None
-        self._life += 1
+        self._generation += 1
         self._queue.clear()
-        self._unheard.clear()
-        self._over.clear()
-        self._busy = self._gathers = False
+        self._pending_events.clear()
+        self._exited.clear()
+        self._busy = self._is_batching = False
         self.world.network.detach(self.name)
 
     def lose_power(self) -> None:
@@ -247,11 +247,11 @@ class Host:
         self.workers.ranges.clear()
         self.ledger.lose()
 
-    def get_images(self) -> None:
+    def restore_images(self) -> None:
         """What tasks run in is to be had here again."""
-        self.images_away = False
+        self.images_unavailable = False
 
-    def get_power(self) -> None:
+    def power_on(self) -> None:
         """The host boots, unless it is lost for good or cut off; its agent starts."""
         if self.lost or self.replaced:
             return
@@ -272,20 +272,20 @@ class Host:
 
     def _container_changed(self, event: ContainerEvent) -> None:
         if isinstance(event, ContainerEnded):
-            self._over.add(event.id)
-        self._unheard.append(event)
-        if not self._gathers:
-            self._hear_of_containers(self._life)
+            self._exited.add(event.id)
+        self._pending_events.append(event)
+        if not self._is_batching:
+            self._flush_container_events(self._generation)
 
-    def _hear_of_containers(self, life: int) -> None:
-        if life == self._life:
-            events, self._unheard = tuple(self._unheard), []
-            self._gathers = bool(events)
+    def _flush_container_events(self, generation: int) -> None:
+        if generation == self._generation:
+            events, self._pending_events = tuple(self._pending_events), []
+            self._is_batching = bool(events)
             if events:
-                self.world.kernel.after(GATHER_S, self._hear_of_containers, life)
+                self.world.kernel.after(EVENT_BATCH_S, self._flush_container_events, generation)
                 self.post(ContainerEvents(events))
 
-    def ask(self, event: Event, answer: Callable[[object], object]) -> None:
+    def request(self, event: Event, on_response: Callable[[object], object]) -> None:
         """Give the agent a user's event; `answer` is called when what it decided is durable. Refusals are dropped."""
         if self.agent is None:
             return
@@ -294,63 +294,63 @@ class Host:
         except SchedulerError as error:
             self.world.note(self.name, f"rejects a request: {error}")
             return
-        self._enqueue(outcome, answer)
+        self._enqueue(outcome, on_response)
 
     def _handle(self, agent: Scheduler, now: float, event: Event) -> Outcome:
         outcome = agent.handle(now, event)
-        self._arm()
+        self._arm_timer()
         return outcome
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         due = self.agent.next_timer() if self.agent is not None else None
         if due is not None:
-            self._timer = self.world.kernel.at(due - self.skew_s, self._ring, self._life, due)
+            self._timer = self.world.kernel.at(due - self.skew_s, self._on_timer, self._generation, due)
 
-    def _ring(self, life: int, due: float) -> None:
-        if life == self._life and self.agent is not None:
+    def _on_timer(self, generation: int, due: float) -> None:
+        if generation == self._generation and self.agent is not None:
             self._latest_s = max(self._latest_s, due)
             self.post(Timer())
 
-    def _enqueue(self, outcome: Outcome, answer: Callable[[object], object] | None = None) -> None:
-        self._queue.append(_Queued(outcome, answer))
+    def _enqueue(self, outcome: Outcome, on_response: Callable[[object], object] | None = None) -> None:
+        self._queue.append(_Queued(outcome, on_response))
         if not self._busy:
             self._busy = True
-            self.world.kernel.after(0.05 if self.slow else 0.0005, self._commit, self._life)
+            self.world.kernel.after(0.05 if self.slow else 0.0005, self._commit, self._generation)
 
-    def _commit(self, life: int) -> None:
-        if life != self._life or self._crashes_here():
+    def _commit(self, generation: int) -> None:
+        if generation != self._generation or self._crash_if_due():
             return
         batch, self._queue = self._queue, []
         changes = [change for queued in batch for change in queued.outcome.changes]
-        self.commits.commit(self.disk, changes, self._about_to)
+        self.commits.commit(self.disk, changes, self._before_change)
         steps: list[Callable[[], object]] = []
         for queued in batch:
-            if queued.answer is not None:
-                steps.append(partial(queued.answer, queued.outcome.answer))
-            steps += [partial(self._carry_out, action) for action in queued.outcome.actions]
-        self._walk(life, steps, 0)
+            if queued.on_response is not None:
+                steps.append(partial(queued.on_response, queued.outcome.answer))
+            steps += [partial(self._execute, action) for action in queued.outcome.actions]
+        self._run_steps(generation, steps, 0)
 
-    def _about_to(self, change: Change) -> None:
+    def _before_change(self, change: Change) -> None:
         self.ledger.committing(change)
         self.world.checks.committing(self.name, change, self.disk)
 
-    def _walk(self, life: int, steps: list[Callable[[], object]], position: int) -> None:
+    def _run_steps(self, generation: int, steps: list[Callable[[], object]], position: int) -> None:
         """Carry out the steps one by one; a crash may fall between any two."""
         while position < len(steps):
-            if life != self._life or self._crashes_here():
+            if generation != self._generation or self._crash_if_due():
                 return
             steps[position]()
             position += 1
-        if life != self._life:
+        if generation != self._generation:
             return
         self._busy = False
         if self._queue:
             self._busy = True
-            self.world.kernel.after(STEP_S, self._commit, life)
+            self.world.kernel.after(STEP_S, self._commit, generation)
 
-    def _crashes_here(self) -> bool:
+    def _crash_if_due(self) -> bool:
         if self.crash_steps is None:
             return False
         self.crash_steps -= 1
@@ -362,25 +362,25 @@ class Host:
     def _on_datagram(self, source: object, payload: bytes) -> None:
         event = MessagesReceived(str(source), payload)
         if self.slow:
-            self.world.kernel.after(0.3, self._deliver, self._life, event)
+            self.world.kernel.after(0.3, self._deliver, self._generation, event)
         else:
             self.post(event)
 
-    def _deliver(self, life: int, event: Event) -> None:
-        if life == self._life:
+    def _deliver(self, generation: int, event: Event) -> None:
+        if generation == self._generation:
             self.post(event)
 
     # --- actions
 
-    def _carry_out(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
         kernel = self.world.kernel
         match action:
             case Send(to, message):
                 self.world.checks.sending(self.name, message, self.disk)
                 self.world.note_message(self.name, to, message)
                 if to == self.name:
-                    kernel.after(STEP_S, self._deliver, self._life, MessagesReceived(self.name, message))
-                elif abs(self.ahead_s - self.world.hosts[to].ahead_s) <= AGREE_S:
+                    kernel.after(STEP_S, self._deliver, self._generation, MessagesReceived(self.name, message))
+                elif abs(self.ahead_s - self.world.hosts[to].ahead_s) <= SKEW_MAX_S:
                     self.world.network.send(self.name, to, message)
             case Publish(key, value, load):
                 self.world.members.published(self, key, value, load)
@@ -392,11 +392,11 @@ class Host:
             case RemoveRange(id_):
                 self.workers.ranges.pop(id_)
             case _:
-                self._to_container(action)
+                self._execute_container_action(action)
 
     # --- containers
 
-    def _to_container(self, action: Action) -> None:
+    def _execute_container_action(self, action: Action) -> None:
         match action:
             case StartContainer(allocation, lease_until_s):
                 if lease_until_s is None or lease_until_s > self.clock():
@@ -407,33 +407,33 @@ class Host:
             case UpdateContainer(allocation, revision):
                 self._amend_container(allocation, revision)
             case FreezeContainer():
-                self._ask_to_stand(action)
+                self._request_freeze(action)
             case ThawContainer(id_):
                 self._thaw_container(id_)
-            case StopContainer(id_, grace_s, why):
-                self._stop_container(id_, grace_s, why)
+            case StopContainer(id_, grace_s, reason):
+                self._stop_container(id_, grace_s, reason)
             case RemoveContainer(id_):
-                self._over.discard(id_)
+                self._exited.discard(id_)
                 container = self.containers.get(id_)
                 if container is not None:
                     self.world.checks.removing(self.name, id_, container.result)
                     del self.containers[id_]
 
     def _start_container(self, allocation: Allocation) -> None:
-        there = self.containers.get(allocation.id)
-        if there is not None and there.unheard:
-            there.unheard = False
-            self.post(ContainerStarted(allocation.id, there.started_unix_s))
-            if there.result is not None:
-                self.post(ContainerEnded(allocation.id, there.result))
-        if there is not None or allocation.id in self._over:
+        existing = self.containers.get(allocation.id)
+        if existing is not None and existing.untracked:
+            existing.untracked = False
+            self.post(ContainerStarted(allocation.id, existing.started_unix_s))
+            if existing.result is not None:
+                self.post(ContainerEnded(allocation.id, existing.result))
+        if existing is not None or allocation.id in self._exited:
             return
         self.world.note(self.name, f"container {allocation.id} starts")
         self.world.checks.starting(self.name, allocation)
         container = self.containers[allocation.id] = Container(allocation, self.world.kernel.now)
         rng = self.world.kernel.random("container", str(allocation.id))
         delay_s = rng.uniform(0.01, 0.2)
-        if self.images_away:
+        if self.images_unavailable:
             result = Result(error="no reachable node has the image", unfit=True)
             container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
             return
@@ -458,7 +458,7 @@ class Host:
         container = self.containers[id_]
         container.running, container.started_unix_s = True, self.unix()
         run_s, container.outcome = self.draw_run(container.allocation)
-        self._run_on(container, run_s)
+        self._schedule_exit(container, run_s)
         self.post(ContainerStarted(id_, container.started_unix_s))
 
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]:
@@ -472,65 +472,67 @@ class Host:
             return limit_s, Result(signal=15, timed_out=True, ended_unix_s=self.unix() + limit_s)
         return run_s, Result(exit_code=code, ended_unix_s=self.unix() + run_s)
 
-    def take_over(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
+    def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
         """A task that lasts leaves its range, and is a container like any other."""
         self.world.note(self.name, f"container {allocation.id} leaves its range")
-        container = Container(allocation, self.world.kernel.now, True, self.unix(), unheard=True, outcome=outcome)
+        container = Container(allocation, self.world.kernel.now, True, self.unix(), untracked=True, outcome=outcome)
         self.containers[allocation.id] = container
-        self._run_on(container, left_s)
+        self._schedule_exit(container, left_s)
 
-    def _run_on(self, container: Container, left_s: float) -> None:
+    def _schedule_exit(self, container: Container, left_s: float) -> None:
         container.due_s = self.world.kernel.now + left_s
         id_ = container.allocation.id
         container.timer = self.world.kernel.after(left_s, self._end_container, id_, container.outcome)
 
-    def _ask_to_stand(self, action: FreezeContainer) -> None:
+    def _request_freeze(self, action: FreezeContainer) -> None:
         rng = self.world.kernel.random("freeze", str(action.id), self.world.count())
         fails = self.world.plan.features.failing_starts and rng.random() < 0.2
-        self.world.kernel.after(rng.uniform(0.001, 0.1), self._freeze_container, self._life, action, fails)
+        self.world.kernel.after(rng.uniform(0.001, 0.1), self._freeze_container, self._generation, action, fails)
 
-    def _freeze_container(self, life: int, action: FreezeContainer, fails: bool) -> None:
+    def _freeze_container(self, generation: int, action: FreezeContainer, fails: bool) -> None:
         """The kernel stops it, whether the agent that asked lives on or not; one that is asked to end does not stop."""
-        container, why = self.containers.get(action.id), ""
+        container, reason = self.containers.get(action.id), ""
         if container is None or not container.running or container.stopping:
-            why = "the container is not running"
+            reason = "the container is not running"
         elif not container.frozen and fails:
-            why = "the container did not freeze"
+            reason = "the container did not freeze"
         elif not container.frozen:
             self.world.note(self.name, f"container {action.id} is frozen for job {action.job}")
             assert container.timer is not None
             container.timer.cancel()
             container.frozen, container.left_s = True, container.due_s - self.world.kernel.now
             self.world.checks.frozen(self.name, container.allocation, action.job)
-        self._deliver(life, ContainerFrozen(action.id, why))
+        self._deliver(generation, ContainerFrozen(action.id, reason))
 
     def _thaw_container(self, id_: AllocationId) -> None:
         container = self.containers.get(id_)
         if container is not None:
-            self._go_on(container)
-        self.world.kernel.after(STEP_S, self._deliver, self._life, ContainerThawed(id_))
+            self._resume(container)
+        self.world.kernel.after(STEP_S, self._deliver, self._generation, ContainerThawed(id_))
 
-    def _go_on(self, container: Container) -> None:
+    def _resume(self, container: Container) -> None:
         if container.frozen:
             self.world.note(self.name, f"container {container.allocation.id} is thawed")
             container.frozen = False
-            self._run_on(container, container.left_s)
+            self._schedule_exit(container, container.left_s)
             self.world.checks.thawed(self.name, container.allocation)
 
     def _amend_container(self, allocation: Allocation, revision: int) -> None:
         """Memory below a quarter of what it had is taken to be in use."""
         container = self.containers.get(allocation.id)
-        why = ""
+        reason = ""
         if container is None or container.result is not None:
-            why = "the container is not running"
+            reason = "the container is not running"
         elif 4 * allocation.spec.request.memory_bytes < container.allocation.spec.request.memory_bytes:
-            why = "the memory is in use"
+            reason = "the memory is in use"
         else:
             if allocation.spec.time_limit_s != container.allocation.spec.time_limit_s and not container.stopping:
                 self._set_time_limit(container, allocation)
             container.allocation = allocation
             self.world.checks.amended(self.name, allocation)
-        self.world.kernel.after(STEP_S, self._deliver, self._life, ContainerUpdated(allocation.id, revision, why))
+        self.world.kernel.after(
+            STEP_S, self._deliver, self._generation, ContainerUpdated(allocation.id, revision, reason)
+        )
 
     def _set_time_limit(self, container: Container, allocation: Allocation) -> None:
         assert container.timer is not None
@@ -538,18 +540,18 @@ class Host:
         run_s, outcome = self.draw_run(allocation)
         left_s = max(0.0, container.started_unix_s + run_s - self.unix())
         container.outcome = replace(outcome, ended_unix_s=self.unix() + left_s)
-        self._run_on(container, left_s)
+        self._schedule_exit(container, left_s)
 
-    def _stop_container(self, id_: AllocationId, grace_s: float, why: str) -> None:
-        self.world.note(self.name, f"container {id_} is being stopped: {why}")
+    def _stop_container(self, id_: AllocationId, grace_s: float, reason: str) -> None:
+        self.world.note(self.name, f"container {id_} is being stopped: {reason}")
         container = self.containers.get(id_)
         if container is None:
             result = Result(error="there is no such container")
-            self.world.kernel.after(STEP_S, self._deliver, self._life, ContainerEnded(id_, result))
+            self.world.kernel.after(STEP_S, self._deliver, self._generation, ContainerEnded(id_, result))
         elif container.result is None:
             container.stopping = True
             if grace_s:
-                self._go_on(container)
+                self._resume(container)
             self.world.kernel.after(grace_s, self._end_container, id_, Result(signal=15, ended_unix_s=self.unix()))
 
     def _end_container(self, id_: AllocationId, result: Result) -> None:
@@ -563,5 +565,5 @@ class Host:
         container.result = result
         self.world.note(self.name, f"container {id_} exited: {result.error or result.exit_code or result.signal or 0}")
         self.world.checks.container_ended(self.name, id_, result)
-        if not container.unheard:
+        if not container.untracked:
             self.post(ContainerEnded(id_, result))

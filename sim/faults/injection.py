@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from sim.faults.world import World
 
 
-class Strikes:
+class FaultInjector:
     def __init__(self, world: World) -> None:
         self._world = world
         self._kernel = world.kernel
         self._network = world.network
         self._free_numbers = count(max(len(world.hosts) + 1, SHORT_NUMBER_MAX))
 
-    def strike(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
         """Carry out a fault, and plan its end."""
         self._world.note(
             "world", f"{fault.kind} of {', '.join(fault.nodes)} for {fault.lasts_s} s, at step {fault.steps}"
@@ -36,12 +36,12 @@ class Strikes:
         host, after = self._world.hosts[fault.nodes[0]], self._kernel.after
         match fault.kind:
             case "partition":
-                self._part(fault.nodes)
+                self._partition(fault.nodes)
                 after(fault.lasts_s, self._network.heal)
             case "cut":
                 for source, target in self._pairs(*fault.nodes):
                     self._network.cut(source, target)
-                    after(fault.lasts_s, self._network.mend, source, target)
+                    after(fault.lasts_s, self._network.restore_link, source, target)
             case "agent crash":
                 host.crash_steps = fault.steps
                 after(fault.lasts_s, self._restart, host)
@@ -49,9 +49,9 @@ class Strikes:
                 host.lose_power()
                 if fault.kind == "disk loss":
                     host.lose_disk()
-                after(fault.lasts_s, host.get_power)
+                after(fault.lasts_s, host.power_on)
             case "host loss":
-                self._world.stand_ins.lose(host)
+                self._world.failovers.lose(host)
             case "leave":
                 host.left = host.agent is not None
                 host.crash()
@@ -65,22 +65,22 @@ class Strikes:
                 host.post(Drain(fault.lasts_s / 2, host.unix()))
                 after(fault.lasts_s, host.post, SetAccepting(True))
             case _:
-                self._strike_home(host, fault)
+                self._inject_node_fault(host, fault)
 
-    def _strike_home(self, host: Host, fault: Fault) -> None:
+    def _inject_node_fault(self, host: Host, fault: Fault) -> None:
         """What makes a home another than it was, or a node unfit for work."""
         after = self._kernel.after
         match fault.kind:
             case "host cut off":
-                self._world.stand_ins.strike(host, fault.lasts_s)
+                self._world.failovers.isolate(host, fault.lasts_s)
             case "record moves":
-                self._world.stand_ins.move(host, fault.lasts_s)
+                self._world.failovers.move(host, fault.lasts_s)
             case "ledger loss":
                 host.lose_power()
                 host.lose_disk()
-                after(fault.lasts_s, host.get_power)
+                after(fault.lasts_s, host.power_on)
             case "old ledger":
-                after(fault.lasts_s, self._put_back, host, host.ledger.copy(), bool(fault.steps))
+                after(fault.lasts_s, self._restore_ledger, host, host.ledger.copy(), bool(fault.steps))
             case "ledger damage":
                 host.crash()
                 host.ledger.damage(self._kernel.random("damage", host.name, self._world.count()))
@@ -97,10 +97,10 @@ class Strikes:
             case "worker death":
                 host.workers.kill_one()
             case "images away":
-                host.images_away = True
-                after(fault.lasts_s, host.get_images)
+                host.images_unavailable = True
+                after(fault.lasts_s, host.restore_images)
 
-    def _part(self, side: tuple[str, ...]) -> None:
+    def _partition(self, side: tuple[str, ...]) -> None:
         sides: tuple[list[Endpoint], list[Endpoint]] = ([], [])
         for name in self._world.hosts:
             sides[name in side].extend((name, self._world.members.endpoint(name)))
@@ -111,11 +111,11 @@ class Strikes:
         endpoint = self._world.members.endpoint
         return [(source, target), (endpoint(source), endpoint(target))]
 
-    def _put_back(self, host: Host, backup: LedgerCopy, whole: bool) -> None:
+    def _restore_ledger(self, host: Host, backup: LedgerCopy, whole: bool) -> None:
         """An operator replaces a ledger by an older copy, and starts the agent if the host is up."""
         host.crash()
         self._world.note(host.name, "ledger is replaced by an older copy")
-        host.ledger.put_back(backup, whole=whole)
+        host.ledger.restore(backup, whole=whole)
         host.start()
 
     def _renumber(self, host: Host, number: int) -> None:
@@ -133,14 +133,14 @@ class Strikes:
         self._world.note("world", "all faults are healed")
         self._network.heal()
         self._network.set_default(Link())
-        for host in self._world.recluses:
+        for host in self._world.isolated_hosts:
             duplicate_names.end(host)
-        self._world.stand_ins.heal()
+        self._world.failovers.heal()
         for host in self._world.hosts.values():
             host.crash_steps = None
             if not host.up:
-                host.get_power()
+                host.power_on()
             host.start()
             host.post(SetAccepting(True))
             host.set_clock(0.0)
-            host.get_images()
+            host.restore_images()

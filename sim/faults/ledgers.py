@@ -62,14 +62,14 @@ class HostLedger:
             behind=self._newest > last_sequence(host.disk, self._number),
             lacks_commits="it was repaired" if MAY_LACK_COMMITS in meta else "",
             copied="the directory is a copy" if self._copied else "",
-            nobody_asked=True,
+            peers_unavailable=True,
         )
         if self._number != host.number:
             self._newest, self._number = 0, host.number
         self._copied = False
         name = f"{host.name}-{host.boot_epoch}"
-        if evidence.why_new_timeline():
-            host.world.note(host.name, f"begins a timeline: {evidence.why_new_timeline()}")
+        if evidence.new_timeline_reason():
+            host.world.note(host.name, f"begins a timeline: {evidence.new_timeline_reason()}")
             chance = host.world.kernel.random("timeline", name).random()
             return BeginTimeline(
                 name, first_sequence(host.unix(), host.number, last_sequence(host.disk, host.number), chance)
@@ -85,7 +85,7 @@ class HostLedger:
     def lose(self) -> None:
         """The ledger is gone, with all that lay beside it."""
         self._newest = self._number = 0
-        self._forget_rows({table: {} for table in self._host.disk})
+        self._replace_rows({table: {} for table in self._host.disk})
 
     def take_over(self, other: HostLedger) -> None:
         """Go on with the record of a home that another host had; what was that host's alone is not in it."""
@@ -98,7 +98,7 @@ class HostLedger:
         """Return what is there now, as a backup has it."""
         return self._newest, {table: dict(rows) for table, rows in self._host.disk.items()}
 
-    def put_back(self, backup: LedgerCopy, *, whole: bool) -> None:
+    def restore(self, backup: LedgerCopy, *, whole: bool) -> None:
         """Replace the ledger by an older copy; `whole`: with the files beside it. No agent runs."""
         newest, rows = backup
         if whole:
@@ -106,22 +106,22 @@ class HostLedger:
             rows = {**rows, ALLOCATIONS: {key: row for key, row in rows[ALLOCATIONS].items() if _has_ended(row)}}
         else:  # its own count of changes tells that it is older than what was last written here
             rows = {**rows, META: {**rows[META], MAY_LACK_COMMITS: b"{}"}}
-        self._forget_rows(rows)
+        self._replace_rows(rows)
 
     def damage(self, rng: random.Random) -> None:
         """Some rows can't be read any more, and an operator accepts the loss. No agent runs."""
         share = rng.choice((0.02, 0.3, 0.9))
         self._host.world.note(self._host.name, f"ledger is damaged: about {share:.0%} of its rows are lost")
         tables = self._host.disk.items()
-        kept = {table: {key: row for key, row in rows.items() if rng.random() >= share} for table, rows in tables}
-        kept[META][MAY_LACK_COMMITS] = b"{}"
-        self._forget_rows(kept)
+        surviving = {table: {key: row for key, row in rows.items() if rng.random() >= share} for table, rows in tables}
+        surviving[META][MAY_LACK_COMMITS] = b"{}"
+        self._replace_rows(surviving)
 
-    def _forget_rows(self, rows: Disk) -> None:
+    def _replace_rows(self, rows: Disk) -> None:
         """Containers that run on are found by what lies in their own directories."""
         host = self._host
-        for table, kept in rows.items():
-            host.disk[table] = dict(kept)
+        for table, entries in rows.items():
+            host.disk[table] = dict(entries)
         host.commits.clear()
         for id_, container in host.containers.items():
             if str(id_) not in host.disk[ALLOCATIONS]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from scheduler.model.events import MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
-from scheduler.model.gossip import heard
+from scheduler.model.gossip import to_gossip_event
 
 if TYPE_CHECKING:
     from sim.faults.host import Host
@@ -28,27 +28,27 @@ _VERDICTS: dict[str, type[MemberLeft | MemberDown | MemberFailed]] = {
 
 
 @dataclass(slots=True)
-class _Opinion:
+class _PeerView:
     """What one node thinks of another; `doubted_s`: since when it has looked otherwise."""
 
     verdict: str = ""
     boot_epoch: int = 0
-    doubted_s: float | None = None
-    heard: dict[str, int] = field(default_factory=dict)
+    suspected_s: float | None = None
+    versions: dict[str, int] = field(default_factory=dict)
 
 
 class Members:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._opinions: dict[tuple[str, int], dict[str, _Opinion]] = {}
+        self._views: dict[tuple[str, int], dict[str, _PeerView]] = {}
         for host in world.hosts.values():
             self.joined(host)
 
     def joined(self, host: Host) -> None:
         """A host is there from now on, and looks around while it has its name for itself."""
         rng = self._world.kernel.random("looks", host.name)
-        pace_s, patience_s = rng.uniform(0.1, 0.5), rng.uniform(0.5, 3.0)
-        self._world.kernel.after(pace_s, self._look, host, pace_s, patience_s)
+        interval_s, timeout_s = rng.uniform(0.1, 0.5), rng.uniform(0.5, 3.0)
+        self._world.kernel.after(interval_s, self._poll, host, interval_s, timeout_s)
 
     def endpoint(self, name: str) -> str:
         """Return the network endpoint through which hosts look at each other: that of their agents."""
@@ -67,44 +67,44 @@ class Members:
     def accuse(self, accuser: str, accused: str) -> None:
         """Make one node believe, wrongly, that another has failed; it will see its error at its next look."""
         host = self._world.hosts[accuser]
-        opinion = self._of(host).get(accused)
-        if host.agent is not None and opinion is not None and opinion.verdict == ALIVE:
-            opinion.verdict = "failed"
+        view = self._views_of(host).get(accused)
+        if host.agent is not None and view is not None and view.verdict == ALIVE:
+            view.verdict = "failed"
             host.post(MemberFailed(accused))
 
-    def _of(self, host: Host) -> dict[str, _Opinion]:
-        return self._opinions.setdefault((host.name, host.boot_epoch), {})
+    def _views_of(self, host: Host) -> dict[str, _PeerView]:
+        return self._views.setdefault((host.name, host.boot_epoch), {})
 
-    def _look(self, host: Host, pace_s: float, patience_s: float) -> None:
+    def _poll(self, host: Host, interval_s: float, timeout_s: float) -> None:
         if self._world.hosts[host.name] is not host:
             return
-        self._world.kernel.after(pace_s, self._look, host, pace_s, patience_s)
+        self._world.kernel.after(interval_s, self._poll, host, interval_s, timeout_s)
         for other in self._world.hosts.values():
             if host.agent is None:
                 return
             if other is not host:
-                self._judge(host, other, self._of(host).setdefault(other.name, _Opinion()), patience_s)
+                self._update_view(host, other, self._views_of(host).setdefault(other.name, _PeerView()), timeout_s)
 
-    def _judge(self, host: Host, other: Host, opinion: _Opinion, patience_s: float) -> None:
-        seen = self._see(host, other)
+    def _update_view(self, host: Host, other: Host, view: _PeerView, timeout_s: float) -> None:
+        seen = self._observed_state(host, other)
         if seen == ALIVE:
-            if opinion.verdict != ALIVE or opinion.boot_epoch != other.boot_epoch:
-                opinion.verdict, opinion.boot_epoch, opinion.doubted_s = ALIVE, other.boot_epoch, None
+            if view.verdict != ALIVE or view.boot_epoch != other.boot_epoch:
+                view.verdict, view.boot_epoch, view.suspected_s = ALIVE, other.boot_epoch, None
                 host.post(MemberUp(other.name, other.number, other.boot_epoch, other.timelines()))
-            opinion.doubted_s = None
-            self._hear(host, other, opinion)
+            view.suspected_s = None
+            self._deliver_published(host, other, view)
             return
         now = self._world.kernel.now
-        if opinion.doubted_s is None:
-            opinion.doubted_s = now
-        if opinion.verdict in ("failed", "left") and now - opinion.doubted_s >= FORGET_S:
-            opinion.verdict = FORGOTTEN
+        if view.suspected_s is None:
+            view.suspected_s = now
+        if view.verdict in ("failed", "left") and now - view.suspected_s >= FORGET_S:
+            view.verdict = FORGOTTEN
             host.post(MemberForgotten(other.name))
-        if opinion.verdict not in ("", FORGOTTEN, seen) and now - opinion.doubted_s >= patience_s:
-            opinion.verdict = seen
+        if view.verdict not in ("", FORGOTTEN, seen) and now - view.suspected_s >= timeout_s:
+            view.verdict = seen
             host.post(_VERDICTS[seen](other.name))
 
-    def _see(self, host: Host, other: Host) -> str:
+    def _observed_state(self, host: Host, other: Host) -> str:
         network = self._world.network
         if not (network.reachable(host.name, other.name) and network.reachable(other.name, host.name)):
             return "left" if other.left else "failed"
@@ -112,9 +112,9 @@ class Members:
             return ALIVE
         return "left" if other.left else "down"
 
-    def _hear(self, host: Host, other: Host, opinion: _Opinion) -> None:
+    def _deliver_published(self, host: Host, other: Host, view: _PeerView) -> None:
         for key, (version, value) in other.published.items():
-            if opinion.heard.get(key) != version:
-                opinion.heard[key] = version
-                if (news := heard(other.name, key, value)) is not None:
-                    host.post(news)
+            if view.versions.get(key) != version:
+                view.versions[key] = version
+                if (event := to_gossip_event(other.name, key, value)) is not None:
+                    host.post(event)

@@ -15,10 +15,10 @@ import msgspec
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.resources import Resources
-from scheduler.model.spec.files import OWN, Files, Volume
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Queueing, Unmet
-from scheduler.model.task_range import ARRAY_TASKS_MIN, OF_ALL, RANGES
+from scheduler.model.task_range import ARRAY_TASKS_MIN, RANGES, RANGES_FOR_ALL
 from scheduler.placement.requirements import FREEZE, LIMITS
 from sim.network import Link
 
@@ -27,11 +27,11 @@ LICENCE, LICENCES = "tool", 3
 PARTITIONS = {"high": 10, "higher": 20}
 """Partitions with their tiers, in worlds with preemption."""
 PREEMPTED_MAX = 2
-VOLUME = Files(volumes=(Volume(OWN, "/data", "data"),))
+VOLUME = Files(volumes=(Volume(PERSONAL_VOLUMES_ROOT, "/data", "data"),))
 """What tasks have of the one own volume, in worlds with volumes."""
 SHORT, SHORT_RUN_S = ("short",), 0.03
 """The command of arrays that are worked off in ranges, and how long most of their tasks run."""
-LATER = (
+SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
     "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges",
 )  # fmt: skip
@@ -145,10 +145,10 @@ class Plan:
     capacities: tuple[Resources, ...]
     labels: tuple[tuple[tuple[str, str], ...], ...]
     run_mean_s: float
-    trouble_s: float
-    calm_max_s: float
+    fault_phase_s: float
+    recovery_max_s: float
     faults: tuple[Fault, ...] = ()
-    wishes: tuple[ClientRequest, ...] = ()
+    requests: tuple[ClientRequest, ...] = ()
     slow: tuple[str, ...] = field(default=())
     gossip: bool = False
 
@@ -166,34 +166,36 @@ def draw_plan(
     drawn_nodes, drawn_jobs, homes_share = rng.choice((1, 2, 3, 3, 4, 5, 5, 7)), rng.choice((3, 10, 25)), rng.random()
     count = nodes or drawn_nodes
     names = tuple(f"n{number}" for number in range(1, count + 1))
-    drawn = FaultKinds(**{each.name: rng.random() < 0.4 for each in fields(FaultKinds) if each.name not in LATER})
-    tiers = random.Random(f"preemption {seed}")
-    preemption = tiers.random() < 0.3
-    frost = random.Random(f"freezing {seed}")
-    drawn = replace(drawn, preemption=preemption, freezing=preemption and frost.random() < 0.5)
-    ledgers = random.Random(f"ledgers {seed}")
-    if count > 1 and ledgers.random() < 0.4:
+    drawn = FaultKinds(
+        **{each.name: rng.random() < 0.4 for each in fields(FaultKinds) if each.name not in SEPARATELY_DRAWN}
+    )
+    tiers_rng = random.Random(f"preemption {seed}")
+    preemption = tiers_rng.random() < 0.3
+    freezing_rng = random.Random(f"freezing {seed}")
+    drawn = replace(drawn, preemption=preemption, freezing=preemption and freezing_rng.random() < 0.5)
+    ledgers_rng = random.Random(f"ledgers {seed}")
+    if count > 1 and ledgers_rng.random() < 0.4:
         kinds = ("lost_ledgers", "old_ledgers", "shared_numbers")
-        drawn = replace(drawn, **{kind: ledgers.random() < 0.5 for kind in kinds})
-    unfit = random.Random(f"unfit {seed}")
-    if unfit.random() < 0.4:
+        drawn = replace(drawn, **{kind: ledgers_rng.random() < 0.5 for kind in kinds})
+    impairment_rng = random.Random(f"unfit {seed}")
+    if impairment_rng.random() < 0.4:
         kinds = ("damaged_ledgers", "wrong_clocks", "absent_images")
-        drawn = replace(drawn, **{kind: unfit.random() < 0.5 for kind in kinds})
-    doubles = random.Random(f"namesakes {seed}")
-    drawn = replace(drawn, namesakes=count > 1 and doubles.random() < 0.2)
+        drawn = replace(drawn, **{kind: impairment_rng.random() < 0.5 for kind in kinds})
+    duplicates_rng = random.Random(f"namesakes {seed}")
+    drawn = replace(drawn, namesakes=count > 1 and duplicates_rng.random() < 0.2)
     drawn = replace(drawn, schedules=random.Random(f"schedules {seed}").random() < 0.4)
-    etcd = random.Random(f"protected {seed}")
+    etcd_rng = random.Random(f"protected {seed}")
     # What happens to a home's own disk is about records that are there.
-    at_home = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
-    apart = not (at_home or drawn.namesakes or drawn.disk_losses)
-    drawn = replace(drawn, protected=count > 1 and apart and etcd.random() < 0.5)
-    data = random.Random(f"volumes {seed}")
-    drawn = replace(drawn, volumes=data.random() < 0.3)
-    brief = random.Random(f"ranges {seed}")
-    drawn = replace(drawn, ranges=brief.random() < 0.25)
+    has_ledger_faults = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
+    allows_etcd = not (has_ledger_faults or drawn.namesakes or drawn.disk_losses)
+    drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
+    volumes_rng = random.Random(f"volumes {seed}")
+    drawn = replace(drawn, volumes=volumes_rng.random() < 0.3)
+    ranges_rng = random.Random(f"ranges {seed}")
+    drawn = replace(drawn, ranges=ranges_rng.random() < 0.25)
     features = features or drawn
     chosen = names[: homes or 1 + int(homes_share * count)]
-    trouble_s = rng.choice((20.0, 40.0, 60.0))
+    fault_phase_s = rng.choice((20.0, 40.0, 60.0))
     count_jobs = jobs or drawn_jobs
     plan = Plan(
         seed=seed,
@@ -203,50 +205,55 @@ def draw_plan(
         config=_config(rng, features),
         link=_link(rng, features),
         capacities=tuple(rng.choice(CAPACITIES) if features.extras else CAPACITIES[0] for _ in names),
-        labels=tuple((("zone", rng.choice("ab")), *_freezer(frost, features), *_giver(features)) for _ in names),
+        labels=tuple(
+            (("zone", rng.choice("ab")), *_freeze_labels(freezing_rng, features), *_volume_labels(features))
+            for _ in names
+        ),
         # Long runs only where few jobs are: one node may have to run everything, one after the other.
         run_mean_s=rng.choice((0.5, 3.0, 3.0, 20.0 if count_jobs <= 3 else 0.5)),
-        trouble_s=trouble_s,
-        calm_max_s=3000.0,
-        faults=_in_order(
-            *_faults(rng, features, names, chosen, trouble_s),
-            *_ledger_faults(ledgers, features, names, trouble_s),
-            *_unfit_faults(unfit, features, names, trouble_s),
-            *_namesakes(doubles, features, names, trouble_s),
-            *_lost_hosts(etcd, features, names, trouble_s),
+        fault_phase_s=fault_phase_s,
+        recovery_max_s=3000.0,
+        faults=_sorted_by_time(
+            *_faults(rng, features, names, chosen, fault_phase_s),
+            *_ledger_faults(ledgers_rng, features, names, fault_phase_s),
+            *_impairment_faults(impairment_rng, features, names, fault_phase_s),
+            *_duplicate_name_faults(duplicates_rng, features, names, fault_phase_s),
+            *_lost_hosts(etcd_rng, features, names, fault_phase_s),
         ),
-        wishes=_with_data(
-            data, features, _in_tiers(tiers, features, _wishes(rng, features, chosen, trouble_s, count_jobs))
+        requests=_with_volume(
+            volumes_rng,
+            features,
+            _in_tiers(tiers_rng, features, _client_requests(rng, features, chosen, fault_phase_s, count_jobs)),
         ),
         slow=tuple(name for name in names if features.slow_nodes and rng.random() < 0.4),
     )
-    return _with_ranges(brief, plan) if features.ranges else plan
+    return _with_ranges(ranges_rng, plan) if features.ranges else plan
 
 
 def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
     """Make some jobs arrays of short tasks, submitted just before something goes wrong; and have workers killed."""
-    wishes, faults = list(plan.wishes), list(plan.faults)
-    specs = ((at, each.spec) for at, each in enumerate(wishes) if each.spec is not None)
+    requests, faults = list(plan.requests), list(plan.faults)
+    specs = ((at, each.spec) for at, each in enumerate(requests) if each.spec is not None)
     batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
     for at, spec in rng.sample(batch, min(len(batch), 3)):
         step, throttle = rng.choice((1, 1, 3)), rng.choice((0, 3)) if plan.features.throttles else 0
         array = ArrayRange(0, step * rng.choice((ARRAY_TASKS_MIN, 120)), step, throttle)
-        at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random()) if plan.faults else wishes[at].at_s
+        at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random()) if plan.faults else requests[at].at_s
         short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
-        later_s, wishes[at] = at_s - wishes[at].at_s, replace(wishes[at], spec=short, at_s=at_s)
-        wishes = [replace(each, at_s=each.at_s + later_s) if each.of == at else each for each in wishes]
+        later_s, requests[at] = at_s - requests[at].at_s, replace(requests[at], spec=short, at_s=at_s)
+        requests = [replace(each, at_s=each.at_s + later_s) if each.of == at else each for each in requests]
         faults.append(Fault(at_s + rng.random(), "worker death", (rng.choice(plan.nodes),)))
-    labels = tuple((*each, (RANGES, OF_ALL)) for each in plan.labels)
-    return replace(plan, wishes=tuple(wishes), faults=_in_order(*faults), labels=labels)
+    labels = tuple((*each, (RANGES, RANGES_FOR_ALL)) for each in plan.labels)
+    return replace(plan, requests=tuple(requests), faults=_sorted_by_time(*faults), labels=labels)
 
 
-def _freezer(rng: random.Random, features: FaultKinds) -> tuple[tuple[str, str], ...]:
+def _freeze_labels(rng: random.Random, features: FaultKinds) -> tuple[tuple[str, str], ...]:
     """Where tasks can be frozen: on most nodes, if anywhere."""
     return ((LIMITS, FREEZE),) if features.freezing and rng.random() < 0.8 else ()
 
 
-def _giver(features: FaultKinds) -> tuple[tuple[str, str], ...]:
-    return (("volumes", OWN), ("volumes-writable", OWN)) if features.volumes else ()
+def _volume_labels(features: FaultKinds) -> tuple[tuple[str, str], ...]:
+    return (("volumes", PERSONAL_VOLUMES_ROOT), ("volumes-writable", PERSONAL_VOLUMES_ROOT)) if features.volumes else ()
 
 
 def _config(rng: random.Random, features: FaultKinds) -> SchedulerConfig:
@@ -284,9 +291,9 @@ def _link(rng: random.Random, features: FaultKinds) -> Link:
 
 
 def _faults(
-    rng: random.Random, features: FaultKinds, names: tuple[str, ...], homes: tuple[str, ...], trouble_s: float
+    rng: random.Random, features: FaultKinds, names: tuple[str, ...], homes: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
-    kinds = _those_on(
+    kinds = _enabled_kinds(
         ("partition", features.partitions and len(names) > 1),
         ("cut", features.one_way_cuts and len(names) > 1),
         ("agent crash", features.agent_crashes),
@@ -305,39 +312,39 @@ def _faults(
         kind = rng.choice(kinds)
         # A home whose disk is gone has lost its jobs: nobody promised otherwise.
         victims = names[len(homes) :] if kind == "disk loss" else names
-        faults.append(_fault(rng, kind, victims, trouble_s))
+        faults.append(_fault(rng, kind, victims, fault_phase_s))
     return tuple(faults)
 
 
 def _ledger_faults(
-    rng: random.Random, features: FaultKinds, names: tuple[str, ...], trouble_s: float
+    rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
     """What happens to homes' ledgers and numbers."""
-    kinds = _those_on(
+    kinds = _enabled_kinds(
         ("ledger loss", features.lost_ledgers),
         ("old ledger", features.old_ledgers),
         ("number clash", features.shared_numbers and len(names) > 1),
     )
     faults = []
     for _ in range(rng.randint(1, 4) if kinds else 0):
-        kind, at_s, lasts_s = rng.choice(kinds), rng.uniform(2.0, trouble_s), rng.choice((0.2, 2.0, 8.0))
+        kind, at_s, lasts_s = rng.choice(kinds), rng.uniform(2.0, fault_phase_s), rng.choice((0.2, 2.0, 8.0))
         nodes = tuple(rng.sample(names, 2 if kind == "number clash" else 1))
         faults.append(Fault(at_s, kind, nodes, lasts_s, steps=rng.choice((0, 1))))
     return tuple(faults)
 
 
-def _unfit_faults(
-    rng: random.Random, features: FaultKinds, names: tuple[str, ...], trouble_s: float
+def _impairment_faults(
+    rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
     """What keeps nodes from their work, but for their host's and network's end."""
-    kinds = _those_on(
+    kinds = _enabled_kinds(
         ("ledger damage", features.damaged_ledgers),
         ("wrong clock", features.wrong_clocks),
         ("images away", features.absent_images),
     )
     return tuple(
         Fault(
-            rng.uniform(1.0, trouble_s),
+            rng.uniform(1.0, fault_phase_s),
             rng.choice(kinds),
             (rng.choice(names),),
             rng.choice((2.0, 8.0, 40.0)),
@@ -347,38 +354,42 @@ def _unfit_faults(
     )
 
 
-def _namesakes(rng: random.Random, features: FaultKinds, names: tuple[str, ...], trouble_s: float) -> tuple[Fault, ...]:
+def _duplicate_name_faults(
+    rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
+) -> tuple[Fault, ...]:
     """Hosts that are cut off, and whose names others take."""
     chosen = rng.sample(names, rng.randint(1, min(2, len(names) - 1))) if features.namesakes and len(names) > 1 else []
     return tuple(
-        Fault(rng.uniform(2.0, trouble_s), "namesake", (name,), rng.choice((0.2, 4.0, 15.0)), steps=rng.choice((0, 1)))
+        Fault(
+            rng.uniform(2.0, fault_phase_s), "namesake", (name,), rng.choice((0.2, 4.0, 15.0)), steps=rng.choice((0, 1))
+        )
         for name in chosen
     )
 
 
 def _lost_hosts(
-    rng: random.Random, features: FaultKinds, names: tuple[str, ...], trouble_s: float
+    rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
     """What a protected ledger is for: hosts that are lost one after the other, or cut off, while records move."""
     kinds = ("host loss", "host cut off", "host cut off", "record moves")
     return tuple(
-        Fault(rng.uniform(1.0, trouble_s), rng.choice(kinds), (name,), rng.choice((0.2, 4.0, 15.0)))
+        Fault(rng.uniform(1.0, fault_phase_s), rng.choice(kinds), (name,), rng.choice((0.2, 4.0, 15.0)))
         for name in rng.sample(names, len(names) - 1)
         for _ in range(rng.randint(1, 3))
         if features.protected
     )
 
 
-def _those_on(*kinds: tuple[str, bool]) -> list[str]:
+def _enabled_kinds(*kinds: tuple[str, bool]) -> list[str]:
     return [kind for kind, on in kinds if on]
 
 
-def _in_order(*faults: Fault) -> tuple[Fault, ...]:
+def _sorted_by_time(*faults: Fault) -> tuple[Fault, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 
-def _fault(rng: random.Random, kind: str, names: tuple[str, ...], trouble_s: float) -> Fault:
-    at_s = rng.uniform(0.5, trouble_s)
+def _fault(rng: random.Random, kind: str, names: tuple[str, ...], fault_phase_s: float) -> Fault:
+    at_s = rng.uniform(0.5, fault_phase_s)
     lasts_s = rng.choice((0.2, 2.0, 8.0, 20.0))
     if kind == "partition":
         size = rng.randint(1, len(names) - 1)
@@ -388,53 +399,55 @@ def _fault(rng: random.Random, kind: str, names: tuple[str, ...], trouble_s: flo
     return Fault(at_s, kind, (rng.choice(names),), lasts_s, steps=rng.choice((0, 0, 1, 2, 3, 5, 8)))
 
 
-def _wishes(
-    rng: random.Random, features: FaultKinds, homes: tuple[str, ...], trouble_s: float, jobs: int
+def _client_requests(
+    rng: random.Random, features: FaultKinds, homes: tuple[str, ...], fault_phase_s: float, jobs: int
 ) -> tuple[ClientRequest, ...]:
-    wishes: list[ClientRequest] = []
+    requests: list[ClientRequest] = []
     for number in range(jobs):
-        at_s = rng.uniform(0.1, trouble_s * rng.choice((0.2, 0.9)))
+        at_s = rng.uniform(0.1, fault_phase_s * rng.choice((0.2, 0.9)))
         spec = _spec(rng, features, number)
-        earlier = [at for at, each in enumerate(wishes) if each.spec is not None]
+        earlier = [at for at, each in enumerate(requests) if each.spec is not None]
         after = _after(rng, earlier) if features.dependencies and earlier and rng.random() < 0.6 else ()
-        wishes.append(ClientRequest(at_s, rng.choice(homes), spec, after=after))
+        requests.append(ClientRequest(at_s, rng.choice(homes), spec, after=after))
         if features.holds and rng.random() < 0.4:
-            wishes.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=len(wishes) - 1, act="hold"))
+            requests.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=len(requests) - 1, act="hold"))
         if features.requeues and rng.random() < 0.4:
-            of = max(at for at, each in enumerate(wishes) if each.spec is not None)
-            wishes.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=of, act="requeue"))
+            of = max(at for at, each in enumerate(requests) if each.spec is not None)
+            requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=of, act="requeue"))
         if spec.kind is JobKind.SERVICE or (features.cancels and rng.random() < 0.3):
-            later_s = trouble_s + 1 if spec.kind is JobKind.SERVICE else at_s + rng.choice((0.05, 1.0, 10.0))
-            of = max(at for at, each in enumerate(wishes) if each.spec is not None)
-            wishes.append(ClientRequest(later_s, "", of=of))
-    return tuple(wishes)
+            later_s = fault_phase_s + 1 if spec.kind is JobKind.SERVICE else at_s + rng.choice((0.05, 1.0, 10.0))
+            of = max(at for at, each in enumerate(requests) if each.spec is not None)
+            requests.append(ClientRequest(later_s, "", of=of))
+    return tuple(requests)
 
 
-def _in_tiers(rng: random.Random, features: FaultKinds, wishes: tuple[ClientRequest, ...]) -> tuple[ClientRequest, ...]:
+def _in_tiers(
+    rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
+) -> tuple[ClientRequest, ...]:
     """Put some jobs into the partitions of higher tiers."""
     if not features.preemption:
-        return wishes
+        return requests
     moved = []
-    for wish in wishes:
+    for request in requests:
         partition = rng.choice(("", "", *PARTITIONS))
-        if wish.spec is not None and partition:
-            queueing = msgspec.structs.replace(wish.spec.queueing, partition=partition)
-            wish = replace(wish, spec=msgspec.structs.replace(wish.spec, queueing=queueing))
-        moved.append(wish)
+        if request.spec is not None and partition:
+            queueing = msgspec.structs.replace(request.spec.queueing, partition=partition)
+            request = replace(request, spec=msgspec.structs.replace(request.spec, queueing=queueing))
+        moved.append(request)
     return tuple(moved)
 
 
-def _with_data(
-    rng: random.Random, features: FaultKinds, wishes: tuple[ClientRequest, ...]
+def _with_volume(
+    rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
 ) -> tuple[ClientRequest, ...]:
     """Have some jobs use the volume."""
     if not features.volumes:
-        return wishes
+        return requests
     return tuple(
-        replace(wish, spec=msgspec.structs.replace(wish.spec, files=VOLUME))
-        if wish.spec is not None and wish.spec.gang is None and rng.random() < 0.4
-        else wish
-        for wish in wishes
+        replace(request, spec=msgspec.structs.replace(request.spec, files=VOLUME))
+        if request.spec is not None and request.spec.gang is None and rng.random() < 0.4
+        else request
+        for request in requests
     )
 
 

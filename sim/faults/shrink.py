@@ -30,7 +30,7 @@ class Shrunk:
     """The least plan found, what came of it, and how many worlds it took."""
 
     result: WorldResult
-    promise: str
+    guarantee: str
     steps_before: int
     runs: int
 
@@ -49,7 +49,7 @@ def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
         before = search.size()
         search.round()
     result = run_world(broken.plan.seed, plan=search.plan, traced=True)
-    return Shrunk(result, search.promise, _steps(broken.plan), search.runs)
+    return Shrunk(result, search.guarantee, _steps(broken.plan), search.runs)
 
 
 class _Search:
@@ -57,75 +57,75 @@ class _Search:
 
     def __init__(self, broken: WorldResult, runs_max: int) -> None:
         self.plan = broken.plan
-        self.promise = broken.violations[0].promise
+        self.guarantee = broken.violations[0].promise
         self.runs = 0
         self._runs_max = runs_max
 
     def size(self) -> int:
         """A measure of what could still be taken away."""
         plan = self.plan
-        spans = sum(len(wish.spec.array) if wish.spec and wish.spec.array else 0 for wish in plan.wishes)
+        spans = sum(len(request.spec.array) if request.spec and request.spec.array else 0 for request in plan.requests)
         return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + spans
 
     def round(self) -> None:
         """Try to take away some of everything."""
-        self._fewer(lambda plan: plan.faults, lambda plan, kept: replace(plan, faults=tuple(kept)))
-        self._fewer(lambda plan: range(len(plan.wishes)), _keep_wishes)
-        for candidates in (_calmer, _smaller_arrays, _fewer_nodes):
-            self._first_that_breaks(candidates)
+        self._remove_chunks(lambda plan: plan.faults, lambda plan, remaining: replace(plan, faults=tuple(remaining)))
+        self._remove_chunks(lambda plan: range(len(plan.requests)), _keep_requests)
+        for candidates in (_fewer_features, _smaller_arrays, _fewer_nodes):
+            self._simplify(candidates)
 
-    def _broken_by(self, plan: Plan) -> bool:
+    def _try_plan(self, plan: Plan) -> bool:
         if plan == self.plan or self.runs >= self._runs_max:
             return False
         self.runs += 1
         violations = run_world(plan.seed, plan=plan).violations
-        if any(violation.promise == self.promise for violation in violations):
+        if any(violation.promise == self.guarantee for violation in violations):
             self.plan = plan
             return True
         return False
 
-    def _fewer(self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
+    def _remove_chunks(self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
         """Take parts away in ever smaller pieces."""
-        piece = max(len(parts(self.plan)), 1)
-        while piece:
+        chunk_size = max(len(parts(self.plan)), 1)
+        while chunk_size:
             at = 0
             while at < len(current := parts(self.plan)):
-                if not self._broken_by(keep(self.plan, [*current[:at], *current[at + piece :]])):
-                    at += piece
-            piece //= 2
+                if not self._try_plan(keep(self.plan, [*current[:at], *current[at + chunk_size :]])):
+                    at += chunk_size
+            chunk_size //= 2
 
-    def _first_that_breaks(self, candidates: Callable[[Plan], Iterator[Plan]]) -> None:
+    def _simplify(self, candidates: Callable[[Plan], Iterator[Plan]]) -> None:
         """Take each simpler plan that still breaks the promise, and go on from there."""
-        while any(self._broken_by(plan) for plan in candidates(self.plan)):
+        while any(self._try_plan(plan) for plan in candidates(self.plan)):
             pass
 
 
 def _steps(plan: Plan) -> int:
-    return len(plan.faults) + len(plan.wishes)
+    return len(plan.faults) + len(plan.requests)
 
 
-def _keep_wishes(plan: Plan, kept: list[int]) -> Plan:
+def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
     """Leave out wishes, and with them what was to be done to their jobs or waited for them. Services keep their ends:
     without it they would run for ever, which breaks a promise, too."""
-    ends = {at for at, wish in enumerate(plan.wishes) if wish.of in kept and _ends_service(plan, wish)}
+    ends = {at for at, request in enumerate(plan.requests) if request.of in remaining and _ends_service(plan, request)}
     new_of: dict[int, int] = {}
-    wishes: list[ClientRequest] = []
-    for old in sorted({*kept, *ends}):
-        wish = plan.wishes[old]
-        if wish.of is None or wish.of in new_of:
-            new_of[old] = len(wishes)
-            of = None if wish.of is None else new_of[wish.of]
-            after = tuple((kind, new_of[each]) for kind, each in wish.after if each in new_of)
-            wishes.append(replace(wish, of=of, after=after))
-    return replace(plan, wishes=tuple(wishes))
+    requests: list[ClientRequest] = []
+    for old in sorted({*remaining, *ends}):
+        request = plan.requests[old]
+        if request.of is None or request.of in new_of:
+            new_of[old] = len(requests)
+            of = None if request.of is None else new_of[request.of]
+            after = tuple((kind, new_of[each]) for kind, each in request.after if each in new_of)
+            requests.append(replace(request, of=of, after=after))
+    return replace(plan, requests=tuple(requests))
 
 
-def _ends_service(plan: Plan, wish: ClientRequest) -> bool:
-    spec = plan.wishes[wish.of].spec if wish.of is not None else None
-    return spec is not None and spec.kind is JobKind.SERVICE and wish.act == "cancel"
+def _ends_service(plan: Plan, request: ClientRequest) -> bool:
+    spec = plan.requests[request.of].spec if request.of is not None else None
+    return spec is not None and spec.kind is JobKind.SERVICE and request.act == "cancel"
 
 
-def _calmer(plan: Plan) -> Iterator[Plan]:
+def _fewer_features(plan: Plan) -> Iterator[Plan]:
     """Yield plans with one kind of trouble less."""
     yield replace(plan, link=Link())
     if plan.slow:
@@ -136,19 +136,19 @@ def _calmer(plan: Plan) -> Iterator[Plan]:
 
 def _smaller_arrays(plan: Plan) -> Iterator[Plan]:
     """Yield plans with one array less, or a shorter one."""
-    for at, wish in enumerate(plan.wishes):
-        spec = wish.spec
+    for at, request in enumerate(plan.requests):
+        spec = request.spec
         if spec is not None and spec.array is not None:
             shorter = (None, *(ArrayRange(0, last) for last in (1, 3) if last + 1 < len(spec.array)))
             for array in shorter:
-                simpler = replace(wish, spec=replace_fields(spec, array=array))
-                yield replace(plan, wishes=(*plan.wishes[:at], simpler, *plan.wishes[at + 1 :]))
+                simpler = replace(request, spec=replace_fields(spec, array=array))
+                yield replace(plan, requests=(*plan.requests[:at], simpler, *plan.requests[at + 1 :]))
 
 
 def _fewer_nodes(plan: Plan) -> Iterator[Plan]:
     """Yield the plan without its last node, if nothing names that."""
     last = plan.nodes[-1]
-    named = {name for fault in plan.faults for name in fault.nodes} | {wish.home for wish in plan.wishes}
+    named = {name for fault in plan.faults for name in fault.nodes} | {request.home for request in plan.requests}
     if len(plan.nodes) > 1 and last not in named:
         homes = tuple(name for name in plan.homes if name != last)
         slow = tuple(name for name in plan.slow if name != last)
@@ -164,19 +164,20 @@ def format_shrunk(shrunk: Shrunk) -> str:
 def _lines(shrunk: Shrunk) -> Iterator[str]:
     plan = shrunk.result.plan
     yield (
-        f"{shrunk.steps} of {shrunk.steps_before} steps still break '{shrunk.promise}' ({shrunk.runs} simulations run)"
+        f"{shrunk.steps} of {shrunk.steps_before} steps still break '{shrunk.guarantee}' ({shrunk.runs} simulations "
+        "run)"
     )
-    yield f"nodes: {', '.join(plan.nodes)}; homes: {', '.join(plan.homes)}; faults until {plan.trouble_s:g} s"
+    yield f"nodes: {', '.join(plan.nodes)}; homes: {', '.join(plan.homes)}; faults until {plan.fault_phase_s:g} s"
     yield f"features: {', '.join(plan.features.names()) or 'none'}; links: {plan.link}"
     steps = [(step.at_s, describe_step(step, number)) for number, step in _numbered(plan)]
     yield from (f"{at_s:9.3f}  {text}" for at_s, text in sorted(steps))
     yield "trace:"
-    yield from _excerpt(shrunk.result, shrunk.promise)
+    yield from _excerpt(shrunk.result, shrunk.guarantee)
 
 
 def _numbered(plan: Plan) -> Iterator[tuple[int, Step]]:
     yield from enumerate(plan.faults)
-    yield from enumerate(plan.wishes)
+    yield from enumerate(plan.requests)
 
 
 def describe_step(step: Step, number: int) -> str:
@@ -195,12 +196,12 @@ def describe_step(step: Step, number: int) -> str:
     return ", ".join(facts)
 
 
-def _excerpt(result: WorldResult, promise: str) -> Iterator[str]:
+def _excerpt(result: WorldResult, guarantee: str) -> Iterator[str]:
     """The trace up to the first break of the promise, its middle left out if it is long."""
-    first = next(each for each in result.violations if each.promise == promise)
+    first = next(each for each in result.violations if each.promise == guarantee)
     lines = [line for line in result.trace if float(line.split(maxsplit=1)[0]) <= first.at_s]
-    left_out = len(lines) - TRACE_SHOWN
-    if left_out > 0:
-        lines[TRACE_SHOWN // 2 : -TRACE_SHOWN // 2] = [f"           ... {left_out} lines omitted ..."]
+    omitted = len(lines) - TRACE_SHOWN
+    if omitted > 0:
+        lines[TRACE_SHOWN // 2 : -TRACE_SHOWN // 2] = [f"           ... {omitted} lines omitted ..."]
     yield from lines
     yield f"{first}"

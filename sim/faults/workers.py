@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING
 
 from scheduler.model.events import RangeProgressed
 from scheduler.model.task import Result
-from scheduler.model.task_range import LASTING_S, RANGE_S, RangeId, RangeProgress, TaskRange
+from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, RangeProgress, TaskRange
 from sim.kernel import Handle
 
 if TYPE_CHECKING:
     from sim.faults.host import Host
 
-LOOK_S = 0.1
-Fate = Result | str
+POLL_S = 0.1
+TaskOutcome = Result | str
 LASTING, UNTOUCHED, UNKNOWN = "lasting", "untouched", "unknown"
 
 
@@ -33,8 +33,8 @@ class _Range:
     until_s: float
     slots: int
     running: dict[int, tuple[Handle, float, Result]] = field(default_factory=dict)
-    journal: list[tuple[int, Fate]] = field(default_factory=list)
-    told: int = 0
+    journal: list[tuple[int, TaskOutcome]] = field(default_factory=list)
+    reported: int = 0
     cause: str = ""
 
 
@@ -45,11 +45,11 @@ class Workers:
 
     def start(self, work: TaskRange) -> None:
         range_ = self.ranges[work.id] = _Range(work, deque(work.indices()), self._kernel.now + RANGE_S, work.slots)
-        if self._host.images_away:
+        if self._host.images_unavailable:
             range_.cause, range_.until_s = "no reachable node has the image", 0.0
         for _ in range(work.slots):
-            self._next(range_)
-        self._kernel.after(LOOK_S, self._look, range_, self._host.boot_epoch)
+            self._start_next(range_)
+        self._kernel.after(POLL_S, self._poll, range_, self._host.boot_epoch)
 
     def shorten(self, id_: RangeId, keep: int) -> None:
         range_ = self.ranges[id_]
@@ -61,8 +61,8 @@ class Workers:
         """A worker is killed, and its task with it."""
         range_ = next((each for each in self.ranges.values() if each.running), None)
         if range_ is not None:
-            self._lose(range_, next(iter(range_.running)))
-            self._leave(range_)
+            self._lose_task(range_, next(iter(range_.running)))
+            self._close_slot(range_)
 
     def recover(self) -> list[RangeProgressed]:
         """A new agent lets no more tasks begin, and waits until those that run have ended or left their ranges."""
@@ -70,66 +70,70 @@ class Workers:
             self.shorten(id_, 0)
             for index, (timer, _, _) in list(range_.running.items()):
                 timer.cancel()
-                self._lasts(range_, index)
-            range_.told = 0
-        return [self._news(each) for each in self.ranges.values()]
+                self._promote_task(range_, index)
+            range_.reported = 0
+        return [self._take_progress(each) for each in self.ranges.values()]
 
     def lose_power(self) -> None:
         for range_ in self.ranges.values():
             for index in list(range_.running):
-                self._lose(range_, index)
+                self._lose_task(range_, index)
             synced = self._kernel.random("journal", str(range_.work.id)).randint(0, len(range_.journal))
-            kept = {index: fate for index, fate in range_.journal[:synced] if isinstance(fate, Result)}
-            range_.journal = [(index, kept.get(index, UNKNOWN)) for index in range_.work.indices()]
+            synced_results = {
+                index: outcome for index, outcome in range_.journal[:synced] if isinstance(outcome, Result)
+            }
+            range_.journal = [(index, synced_results.get(index, UNKNOWN)) for index in range_.work.indices()]
             range_.waiting.clear()
             range_.slots = 0
 
-    def _next(self, range_: _Range) -> None:
+    def _start_next(self, range_: _Range) -> None:
         if not range_.waiting or self._kernel.now >= range_.until_s:
-            self._leave(range_)
+            self._close_slot(range_)
             return
         allocation = range_.work.allocation(range_.waiting.popleft())
         self._host.world.checks.starting(self._host.name, allocation, in_range=True)
         run_s, result = self._host.draw_run(allocation)
-        then = self._ends if run_s < LASTING_S else self._lasts
-        timer = self._kernel.after(min(run_s, LASTING_S), then, range_, allocation.id.index)
+        then = self._finish_task if run_s < LONG_RUNNING_S else self._promote_task
+        timer = self._kernel.after(min(run_s, LONG_RUNNING_S), then, range_, allocation.id.index)
         range_.running[allocation.id.index] = timer, self._kernel.now + run_s, result
 
-    def _ends(self, range_: _Range, index: int) -> None:
+    def _finish_task(self, range_: _Range, index: int) -> None:
         result = range_.running.pop(index)[2]
         self._host.world.checks.container_ended(self._host.name, range_.work.allocation(index).id, result)
         range_.journal.append((index, result))
-        self._next(range_)
+        self._start_next(range_)
 
-    def _lasts(self, range_: _Range, index: int) -> None:
+    def _promote_task(self, range_: _Range, index: int) -> None:
         _, due_s, result = range_.running.pop(index)
-        self._host.take_over(range_.work.allocation(index), due_s - self._kernel.now, result)
+        self._host.adopt_range_task(range_.work.allocation(index), due_s - self._kernel.now, result)
         range_.journal.append((index, LASTING))
-        self._leave(range_)
+        self._close_slot(range_)
 
-    def _lose(self, range_: _Range, index: int) -> None:
+    def _lose_task(self, range_: _Range, index: int) -> None:
         range_.running.pop(index)[0].cancel()
         self._host.world.checks.container_ended(self._host.name, range_.work.allocation(index).id, None)
         range_.journal.append((index, UNKNOWN))
 
-    def _leave(self, range_: _Range) -> None:
+    def _close_slot(self, range_: _Range) -> None:
         range_.slots -= 1
         if not range_.slots:
             self.shorten(range_.work.id, 0)
 
-    def _look(self, range_: _Range, boot_epoch: int) -> None:
+    def _poll(self, range_: _Range, boot_epoch: int) -> None:
         if self._host.agent is None or self._host.boot_epoch != boot_epoch:
             return
-        if range_.told < len(range_.journal) or not range_.slots:
-            self._host.post(self._news(range_))
+        if range_.reported < len(range_.journal) or not range_.slots:
+            self._host.post(self._take_progress(range_))
         if range_.slots:
-            self._kernel.after(LOOK_S, self._look, range_, boot_epoch)
+            self._kernel.after(POLL_S, self._poll, range_, boot_epoch)
 
     @staticmethod
-    def _news(range_: _Range) -> RangeProgressed:
-        news, range_.told = range_.journal[range_.told :], len(range_.journal)
-        ended = tuple((index, fate) for index, fate in news if isinstance(fate, Result))
-        others = (tuple(index for index, fate in news if fate == each) for each in (LASTING, UNTOUCHED, UNKNOWN))
+    def _take_progress(range_: _Range) -> RangeProgressed:
+        entries, range_.reported = range_.journal[range_.reported :], len(range_.journal)
+        ended = tuple((index, outcome) for index, outcome in entries if isinstance(outcome, Result))
+        others = (
+            tuple(index for index, outcome in entries if outcome == each) for each in (LASTING, UNTOUCHED, UNKNOWN)
+        )
         lasting, untouched, unknown = others
         progress = RangeProgress(range_.work.id, range_.slots, ended, lasting, untouched, unknown, range_.cause)
         return RangeProgressed(range_.work.home, progress)

@@ -21,13 +21,13 @@ from msgspec.structs import replace as replace_fields
 from scheduler.model.codec import decode
 from scheduler.model.events import (
     CancelJob,
+    ControlSchedule,
     HoldJob,
     ReleaseJob,
     RequeueJob,
     ScheduleStep,
     SetSchedule,
     SetSetting,
-    SteerSchedule,
     SubmitJob,
 )
 from scheduler.model.job import JobSpec
@@ -39,19 +39,19 @@ from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.placement.fit import first_unmet, fits
 from sim.faults.checkers import Checkers, Violation
-from sim.faults.failover import StandIns
+from sim.faults.failover import Failovers
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
-from sim.faults.injection import Strikes
+from sim.faults.injection import FaultInjector
 from sim.faults.members import Members
 from sim.faults.plan import LICENCE, LICENCES, PARTITIONS, PREEMPTED_MAX, VOLUME, ClientRequest, Plan, draw_plan
 from sim.kernel import Kernel
 from sim.network import Network
 
 TRACE_MAX = 200_000
-CLIENT_PATIENCE_S = 2.0
+CLIENT_RETRY_S = 2.0
 HOLD_S = 4.0
-LAST_WORDS_S = 30.0
+SETTLE_S = 30.0
 OUTDATED_MAX_S = 15.0
 OUTDATED_GOSSIP_MAX_S = 60.0
 EVENTS_MAX = 1_000_000
@@ -73,7 +73,7 @@ class WorldResult:
     @property
     def command(self) -> str:
         plan = self.plan
-        jobs = sum(wish.spec is not None for wish in plan.wishes)
+        jobs = sum(request.spec is not None for request in plan.requests)
         sizes = f"--nodes {len(plan.nodes)} --homes {len(plan.homes)} --jobs {jobs}"
         return f"fofoca sim world {sizes} --seed {plan.seed}{' --gossip' if plan.gossip else ''}"
 
@@ -94,11 +94,11 @@ class World:
         self.hosts = {name: self._host(position) for position, name in enumerate(plan.nodes)}
         self.volumes = {"user/data": plan.nodes[plan.seed % len(plan.nodes)]} if plan.features.volumes else {}
         """On which node the volume lies."""
-        self.recluses: list[Host] = []
+        self.isolated_hosts: list[Host] = []
         """Hosts that were cut off, and whose names are others' now."""
         self.members: Members | GossipMembers = GossipMembers(self) if plan.gossip else Members(self)
-        self.stand_ins = StandIns(self)
-        self.strikes = Strikes(self)
+        self.failovers = Failovers(self)
+        self.injector = FaultInjector(self)
 
     def _host(self, position: int) -> Host:
         plan = self.plan
@@ -131,7 +131,7 @@ class World:
         memory = capacity.memory_bytes * self.config.memory_ratio_permille // 1000
         return Resources(cpu, memory, capacity.extra)
 
-    def possible(self, spec: JobSpec) -> bool:
+    def is_runnable(self, spec: JobSpec) -> bool:
         """Whether some node could run a task of this job, were it empty, and the jobs it waits for can end."""
         nodes, tasks = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
         able = sum(
@@ -142,22 +142,22 @@ class World:
         )
         if spec.queueing.licences.get(LICENCE, 0) * nodes * tasks > LICENCES:
             return False
-        if able < nodes or (spec.queueing.singleton and not self._comes_up(spec)):
+        if able < nodes or (spec.queueing.singleton and not self._can_singleton_start(spec)):
             return False
         return all(self._can_end(each.job) for each in spec.queueing.after)
 
-    def _comes_up(self, spec: JobSpec) -> bool:
+    def _can_singleton_start(self, spec: JobSpec) -> bool:
         """Whether the jobs of the same name, which a singleton waits for, can end."""
         same = [job for job, other in self._specs.items() if other.name == spec.name]
         bare = [Queueing(licences=self._specs[job].queueing.licences) for job in same]
         plain = [replace_fields(self._specs[job], queueing=each) for job, each in zip(same, bare, strict=True)]
         homes = [self.hosts[self.checks.acknowledged[job]] for job in same]
-        return not any(home.lost for home in homes) and all(map(self.possible, plain))
+        return not any(home.lost for home in homes) and all(map(self.is_runnable, plain))
 
     def _can_end(self, job: int) -> bool:
         home = self.checks.acknowledged[job]
         known = job not in self.checks.lost and not self.hosts[home].lost
-        return known and self.possible(self._specs[job])
+        return known and self.is_runnable(self._specs[job])
 
     def spec(self, job: int) -> JobSpec | None:
         """Return what was asked of a job, if its client heard of it."""
@@ -168,25 +168,25 @@ class World:
     def run(self) -> None:
         """Trouble, then calm, then the reckoning."""
         self.begin()
-        self.run_until(self.plan.trouble_s)
-        self.strikes.heal()
+        self.run_until(self.plan.fault_phase_s)
+        self.injector.heal()
         self._remove_schedule()
-        self.kernel.after(CLIENT_PATIENCE_S, self._end_strays)
+        self.kernel.after(CLIENT_RETRY_S, self._cancel_unacknowledged)
         self.run_until(self.kernel.now + (OUTDATED_GOSSIP_MAX_S if self.plan.gossip else OUTDATED_MAX_S))
-        self.checks.after_healing(self.plan.trouble_s)
-        self._run_calm()
+        self.checks.after_healing(self.plan.fault_phase_s)
+        self._run_recovery()
         self.checks.at_end()
 
     def begin(self) -> None:
         for host in self.hosts.values():
             self.kernel.after(self.kernel.random("start", host.name).uniform(0, 0.3), host.start)
         for fault in self.plan.faults:
-            self.kernel.at(fault.at_s, self.strikes.strike, fault)
+            self.kernel.at(fault.at_s, self.injector.inject, fault)
         self._set_all()
         if self.plan.features.schedules:
             self.kernel.after(0.5, self._set_schedule)
-        for number, wish in enumerate(self.plan.wishes):
-            self.kernel.at(wish.at_s, self._wish, number, wish)
+        for number, request in enumerate(self.plan.requests):
+            self.kernel.at(request.at_s, self._send_request, number, request)
 
     def run_until(self, end_s: float) -> None:
         """Run on, but not for ever at one instant."""
@@ -197,16 +197,16 @@ class World:
                 f"Event storm: {EVENTS_MAX} events ran, and the simulation only reached {self.kernel.now:.3f} s."
             )
 
-    def _run_calm(self) -> None:
+    def _run_recovery(self) -> None:
         """Until everything ended, and a little longer for the last words; but not for ever."""
-        end_s = self.plan.trouble_s + self.plan.calm_max_s
-        while self.kernel.now < end_s and self.checks.unfinished():
+        end_s = self.plan.fault_phase_s + self.plan.recovery_max_s
+        while self.kernel.now < end_s and self.checks.has_unfinished_jobs():
             self.run_until(self.kernel.now + 5.0)
-        self.run_until(self.kernel.now + LAST_WORDS_S)
-        while self.kernel.now < end_s and self._at_work():
-            self.run_until(self.kernel.now + LAST_WORDS_S)
+        self.run_until(self.kernel.now + SETTLE_S)
+        while self.kernel.now < end_s and self._has_running_containers():
+            self.run_until(self.kernel.now + SETTLE_S)
 
-    def _at_work(self) -> bool:
+    def _has_running_containers(self) -> bool:
         """Whether anything runs, such as a singleton that came up although another of its name never can."""
         return any(
             container.result is None and not self.hosts[container.allocation.home].lost
@@ -227,17 +227,17 @@ class World:
             record = self.checks.record(host, job)
             if record is not None and record.held:
                 self._released.pop(job, None)
-                self.kernel.after(CLIENT_PATIENCE_S, self._release_unless_done, job, host)
+                self.kernel.after(CLIENT_RETRY_S, self._release_unless_done, job, host)
             if job in self.checks.cancelled and record is not None and not record.cancelled:
                 del self.checks.cancelled[job]
-                self.kernel.after(CLIENT_PATIENCE_S, self._cancel, job, host)
+                self.kernel.after(CLIENT_RETRY_S, self._cancel, job, host)
 
     def _cancel(self, job: int, host: Host) -> None:
         """Ask until it is acknowledged."""
         host = self.hosts[host.name]
         if job not in self.checks.cancelled and job not in self.checks.lost:
-            host.ask(CancelJob(job, host.unix()), lambda _: self._cancelled(job))
-            self.kernel.after(CLIENT_PATIENCE_S, self._cancel, job, host)
+            host.request(CancelJob(job, host.unix()), lambda _: self._cancelled(job))
+            self.kernel.after(CLIENT_RETRY_S, self._cancel, job, host)
 
     # --- clients
 
@@ -246,8 +246,8 @@ class World:
         host = self.hosts[self.plan.homes[0]]
         if host.agent is not None and name in dict(host.agent.settings()):
             return
-        host.ask(SetSetting(name, value, host.unix()), lambda _: None)
-        self.kernel.after(CLIENT_PATIENCE_S, self._set, name, value)
+        host.request(SetSetting(name, value, host.unix()), lambda _: None)
+        self.kernel.after(CLIENT_RETRY_S, self._set, name, value)
 
     def _set_all(self) -> None:
         if self.plan.features.licences:
@@ -264,65 +264,67 @@ class World:
 
     def _set_schedule(self, number: int = 0) -> None:
         """A user wants a job to run again and again, and asks one home after the other until one has taken it."""
-        if not self._scheduled and self.kernel.now < self.plan.trouble_s:
+        if not self._scheduled and self.kernel.now < self.plan.fault_phase_s:
             host = self.hosts[self.plan.homes[number % len(self.plan.homes)]]
             spec = JobSpec("tick", ("true",), Resources(100, 1 << 20), files=VOLUME if self.volumes else Files())
             schedule = Schedule("user", "tick", 0, "", spec, "5s", "UTC")
-            host.ask(SetSchedule(schedule, host.unix()), lambda _: self._scheduled.append(host.name))
-            self.kernel.after(CLIENT_PATIENCE_S, self._set_schedule, number + 1)
+            host.request(SetSchedule(schedule, host.unix()), lambda _: self._scheduled.append(host.name))
+            self.kernel.after(CLIENT_RETRY_S, self._set_schedule, number + 1)
 
     def _remove_schedule(self) -> None:
         """Have every node that still has it forget the schedule."""
         for host in self.hosts.values():
             if host.agent is not None and host.agent.parts.schedules.definitions.all():
-                host.ask(SteerSchedule("user/tick", ScheduleStep.REMOVE, host.unix()), lambda _: None)
-                self.kernel.after(CLIENT_PATIENCE_S, self._remove_schedule)
+                host.request(ControlSchedule("user/tick", ScheduleStep.REMOVE, host.unix()), lambda _: None)
+                self.kernel.after(CLIENT_RETRY_S, self._remove_schedule)
                 return
 
-    def _wish(self, number: int, wish: ClientRequest) -> None:
+    def _send_request(self, number: int, request: ClientRequest) -> None:
         """Ask until it is acknowledged; a client doesn't know what became of a request without an answer."""
-        if wish.spec is not None:
-            self._submit(number, wish)
-        elif wish.of in self._jobs:
-            job, home = self._jobs[wish.of]
-            if wish.act == "hold":
+        if request.spec is not None:
+            self._submit(number, request)
+        elif request.of in self._jobs:
+            job, home = self._jobs[request.of]
+            if request.act == "hold":
                 self._hold(job, self.hosts[home])
-            elif wish.act == "requeue":
-                self.hosts[home].ask(RequeueJob(job), lambda _: None)
+            elif request.act == "requeue":
+                self.hosts[home].request(RequeueJob(job), lambda _: None)
             else:
                 self._cancel(job, self.hosts[home])
-        elif self.kernel.now < self.plan.trouble_s + 30:
-            self.kernel.after(CLIENT_PATIENCE_S, self._wish, number, wish)
+        elif self.kernel.now < self.plan.fault_phase_s + 30:
+            self.kernel.after(CLIENT_RETRY_S, self._send_request, number, request)
 
-    def _submit(self, number: int, wish: ClientRequest) -> None:
-        if number in self._jobs or wish.spec is None:
+    def _submit(self, number: int, request: ClientRequest) -> None:
+        if number in self._jobs or request.spec is None:
             return
-        host = self.hosts[wish.home]
-        spec = self._depending(wish.spec, wish)
-        host.ask(SubmitJob("user", spec, host.unix()), lambda job: self._acknowledged(number, wish.home, job, spec))
-        self.kernel.after(CLIENT_PATIENCE_S, self._submit, number, wish)
+        host = self.hosts[request.home]
+        spec = self._with_dependencies(request.spec, request)
+        host.request(
+            SubmitJob("user", spec, host.unix()), lambda job: self._acknowledged(number, request.home, job, spec)
+        )
+        self.kernel.after(CLIENT_RETRY_S, self._submit, number, request)
 
-    def _depending(self, spec: JobSpec, wish: ClientRequest) -> JobSpec:
+    def _with_dependencies(self, spec: JobSpec, request: ClientRequest) -> JobSpec:
         """A client names the jobs whose ids it knows by now."""
         after = tuple(
             Dependency(kind=After.ANY if spec.gang and kind is After.CORRESPONDING else kind, job=self._jobs[of][0])
-            for kind, of in wish.after
+            for kind, of in request.after
             if of in self._jobs
         )
         return replace_fields(spec, queueing=replace_fields(spec.queueing, after=after)) if after else spec
 
     def _hold(self, job: int, host: Host) -> None:
         """Hold a job that is not known to have ended; what is held once is released until that is acknowledged."""
-        if self.kernel.now < self.plan.trouble_s:
-            host.ask(HoldJob(job), lambda _: self.kernel.after(HOLD_S, self._release, job, host))
+        if self.kernel.now < self.plan.fault_phase_s:
+            host.request(HoldJob(job), lambda _: self.kernel.after(HOLD_S, self._release, job, host))
             # It may be held already, and released; or be held without an answer.
             self._released.pop(job, None)
-            self.kernel.after(HOLD_S + CLIENT_PATIENCE_S, self._release_unless_done, job, host)
+            self.kernel.after(HOLD_S + CLIENT_RETRY_S, self._release_unless_done, job, host)
 
     def _release(self, job: int, host: Host) -> None:
         host = self.hosts[host.name]
-        self.kernel.after(CLIENT_PATIENCE_S, self._release_unless_done, job, host)
-        host.ask(ReleaseJob(job), lambda _: self._released.__setitem__(job, None))
+        self.kernel.after(CLIENT_RETRY_S, self._release_unless_done, job, host)
+        host.request(ReleaseJob(job), lambda _: self._released.__setitem__(job, None))
 
     def _release_unless_done(self, job: int, host: Host) -> None:
         if job not in self._released and job not in self.checks.lost:
@@ -337,12 +339,12 @@ class World:
         self._jobs[number] = (job, home)
         self.checks.acknowledged[job] = home
 
-    def _end_strays(self) -> None:
+    def _cancel_unacknowledged(self) -> None:
         """Services that were taken, but whose clients never heard of it, would run for ever."""
         for host in self.hosts.values():
             for job in host.agent.jobs() if host.agent is not None else ():
                 if job.id not in self.checks.acknowledged:
-                    host.ask(CancelJob(job.id, host.unix()), lambda _: None)
+                    host.request(CancelJob(job.id, host.unix()), lambda _: None)
 
     def _cancelled(self, job: int) -> None:
         self.note("world", f"the cancellation of job {job} is acknowledged")

@@ -39,12 +39,12 @@ class _SharedStore(StateStore):
         common = self._owners.get(name)
         if name in self._copied or common is None:
             return
-        own = self._owners[name] = type(common)(common.boot_epoch)
-        own.entries, own.digest = common.entries.copy(), common.digest
+        local = self._owners[name] = type(common)(common.boot_epoch)
+        local.entries, local.digest = common.entries.copy(), common.digest
         self._copied.add(name)
 
 
-class _Everybody:
+class _ClusterTemplate:
     """The table that somebody would have who is none of them."""
 
     def __init__(self, cores: Sequence[Core]) -> None:
@@ -60,21 +60,21 @@ class _Everybody:
 
     def table_of(self, core: Core) -> MemberTable:
         """Return the table of one of them, with rows of its own."""
-        own, table = self.table._entries[core.identity.name], MemberTable(core.identity.name)
+        local, table = self.table._entries[core.identity.name], MemberTable(core.identity.name)
         rows = [_copy(row) for row in self.rows]
-        table._entries = _index(self.names, rows, own.position)
-        table._by_session = _index(self.sessions, rows, own.position)
-        table._by_address = _index(self.addresses, rows, own.position)
-        del rows[own.position]
+        table._entries = _index(self.names, rows, local.position)
+        table._by_session = _index(self.sessions, rows, local.position)
+        table._by_address = _index(self.addresses, rows, local.position)
+        del rows[local.position]
         for position, row in enumerate(rows):
             row.position = position
         table.live = rows
         table._by_id = self.table._by_id.copy()
-        del table._by_id[own.short_id]
-        table._ring = [key for key in self.table._ring if key is not own.ring_key]
+        del table._by_id[local.short_id]
+        table._ring = [key for key in self.table._ring if key is not local.ring_key]
         return table
 
-    def digests_of(self) -> Buckets:
+    def copy_digests(self) -> Buckets:
         """Return a copy of the digests: all have the same."""
         copy = Buckets()
         copy._digests, copy._buckets = self.digests._digests.copy(), self.digests._buckets.copy()
@@ -82,14 +82,14 @@ class _Everybody:
         return copy
 
 
-def acquaint(machines: Sequence[Gossip]) -> None:
+def converge(machines: Sequence[Gossip]) -> None:
     """Let machines that have just started know each other, and what each has published."""
     cores = [machine._core for machine in machines]
-    everybody = _Everybody(cores)
+    template = _ClusterTemplate(cores)
     for core in cores:
-        core.table = everybody.table_of(core)
-        core.store = _SharedStore(everybody.state)
-        core.buckets = everybody.digests_of()
+        core.table = template.table_of(core)
+        core.store = _SharedStore(template.state)
+        core.buckets = template.copy_digests()
         core.changed_s = core.now_s
 
 

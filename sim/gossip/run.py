@@ -100,9 +100,9 @@ class _Run:
         self.rng = world.kernel.random("script")
         self.watches: list[_Watch] = []
         self.updates: dict[tuple[str, bytes], _Watch] = {}
-        self.ends: dict[str, _Watch] = {}
-        self.sick: set[str] = set()
-        self.parted = False
+        self.failures: dict[str, _Watch] = {}
+        self.starved_names: set[str] = set()
+        self.is_partitioned = False
         self.false_healthy: set[str] = set()
         self.false_starved: set[str] = set()
         world.observer = self.observe
@@ -117,15 +117,15 @@ class _Run:
                 watch.seen(node.name, now_s)
         elif isinstance(notification, MemberChanged) and notification.new in (Status.DOWN, Status.FAILED):
             name = notification.member.name
-            watch = self.ends.get(name)
+            watch = self.failures.get(name)
             if watch is not None:
                 if watch.kind == "down" or notification.new == Status.FAILED:
                     watch.seen(node.name, now_s)
-            elif not self.parted:
+            elif not self.is_partitioned:
                 self._count_false_death(name)
 
     def _count_false_death(self, name: str) -> None:
-        if name in self.sick:
+        if name in self.starved_names:
             self.report.false_deaths_starved += 1
             self.false_starved.add(name)
         else:
@@ -146,13 +146,13 @@ class _Run:
         """End an agent; its host goes on refusing."""
         node = self._pick()
         if node is not None:
-            self.ends[node.name] = self._watch("down", node)
+            self.failures[node.name] = self._watch("down", node)
             node.kill()
 
     def crash_host(self) -> None:
         node = self._pick()
         if node is not None:
-            self.ends[node.name] = self._watch("failed", node)
+            self.failures[node.name] = self._watch("failed", node)
             self.world.network.set_host(node.address, up=False)
             node.kill()
 
@@ -163,16 +163,16 @@ class _Run:
             self.kernel.after(self.starve_on_s + self.starve_off_s, self.starve, node)
 
     def _watch(self, kind: str, node: SimNode) -> _Watch:
-        watch = _Watch(kind, self.kernel.now, {other.name for other in self._well() if other is not node})
+        watch = _Watch(kind, self.kernel.now, {other.name for other in self._healthy_nodes() if other is not node})
         self.watches.append(watch)
         return watch
 
     def _pick(self) -> SimNode | None:
-        well = self._well()
-        return self.rng.choice(well) if len(well) > 2 else None
+        healthy = self._healthy_nodes()
+        return self.rng.choice(healthy) if len(healthy) > 2 else None
 
-    def _well(self) -> list[SimNode]:
-        return [node for node in self.world.nodes.values() if node.running and node.name not in self.sick]
+    def _healthy_nodes(self) -> list[SimNode]:
+        return [node for node in self.world.nodes.values() if node.running and node.name not in self.starved_names]
 
     # -- measuring
 
@@ -180,7 +180,7 @@ class _Run:
         """Sum up all events of a kind; nodes that ended themselves meanwhile don't count as having missed one."""
         watches = [watch for watch in self.watches if watch.kind == kind]
         for watch in watches:
-            watch.waiting -= self.ends.keys()
+            watch.waiting -= self.failures.keys()
         each = [time_s for watch in watches for time_s in watch.times_s]
         last = [max(watch.times_s) for watch in watches if watch.times_s and not watch.waiting]
         return Spread(
@@ -237,19 +237,19 @@ def run_gossip(
     collecting = gc.isenabled()
     gc.disable()
     try:
-        world.start_formed(nodes)
-        _rest(run, rest_s)
+        world.start_converged(nodes)
+        _measure_idle(run, rest_s)
         if partition_s:
             _partition(run, partition_s)
-        _script(run, duration_s, updates, agents_killed, hosts_crashed)
-        _sum_up(run)
+        _run_scenario(run, duration_s, updates, agents_killed, hosts_crashed)
+        _summarize(run)
     finally:
         if collecting:
             gc.enable()
     return report
 
 
-def _rest(run: _Run, rest_s: float) -> None:
+def _measure_idle(run: _Run, rest_s: float) -> None:
     settle_s = rest_s / 3
     run.kernel.run_until(settle_s)
     bytes_before, packets_before = run.sent()
@@ -264,30 +264,30 @@ def _partition(run: _Run, partition_s: float) -> None:
     kernel, world = run.kernel, run.world
     addresses = [node.address for node in world.nodes.values()]
     half = len(addresses) // 2
-    run.parted = True
+    run.is_partitioned = True
     world.network.partition(addresses[:half], addresses[half:])
     kernel.run_until(kernel.now + partition_s)
     world.network.heal()
     healed_s = kernel.now
 
-    def whole() -> bool:
-        return world.agreed() and all(
+    def has_converged() -> bool:
+        return world.has_converged() and all(
             member.state == Status.ALIVE for node in world.nodes.values() for member in node.machine.members()
         )
 
     deadline_s = healed_s + 300
-    while not whole() and kernel.now < deadline_s:
+    while not has_converged() and kernel.now < deadline_s:
         kernel.run_until(kernel.now + 0.25)
-    run.report.healed_s = kernel.now - healed_s if whole() else -1.0
-    run.parted = False
+    run.report.healed_s = kernel.now - healed_s if has_converged() else -1.0
+    run.is_partitioned = False
 
 
-def _script(run: _Run, duration_s: float, updates: int, agents_killed: int, hosts_crashed: int) -> None:
+def _run_scenario(run: _Run, duration_s: float, updates: int, agents_killed: int, hosts_crashed: int) -> None:
     kernel = run.kernel
     started_s = kernel.now
     names = sorted(run.world.nodes)
     for name in run.rng.sample(names, run.report.starved):
-        run.sick.add(name)
+        run.starved_names.add(name)
         node = run.world.nodes[name]
         kernel.after(run.rng.random() * run.starve_on_s, run.starve, node)
     # Failures end early enough to be noticed within the run.
@@ -300,7 +300,7 @@ def _script(run: _Run, duration_s: float, updates: int, agents_killed: int, host
     kernel.run_until(duration_s)
 
 
-def _sum_up(run: _Run) -> None:
+def _summarize(run: _Run) -> None:
     report = run.report
     nodes = run.world.nodes.values()
     report.update = run.spread("update")
@@ -311,7 +311,7 @@ def _sum_up(run: _Run) -> None:
     report.false_victims_starved = len(run.false_starved)
     report.suspicions = sum(node.machine.counters.suspicions for node in nodes)
     report.refutations = sum(node.machine.counters.refutations for node in nodes)
-    report.agreed = run.world.agreed()
+    report.agreed = run.world.has_converged()
     report.events_run = run.kernel.events_run
 
 

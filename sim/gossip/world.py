@@ -28,8 +28,8 @@ from cluster import (
 )
 from cluster.membership import Address
 from scheduler.model.events import Event, MemberUp
-from scheduler.model.gossip import became, heard
-from sim.gossip.converged import acquaint
+from scheduler.model.gossip import to_gossip_event, to_member_event
+from sim.gossip.converged import converge
 from sim.kernel import Handle, Kernel
 from sim.network import Network, Request
 
@@ -131,7 +131,7 @@ class SimNode:
         waiting, self._waiting = self._waiting, deque()
         for handler, arguments in waiting:
             self.call(handler, *arguments)
-        self._plan()
+        self._arm_timer()
 
     # -- effects
 
@@ -146,7 +146,7 @@ class SimNode:
                 self._open(effect)
             elif isinstance(effect, MemberChanged | StateChanged | NameConflict) and self.world.observer is not None:
                 self.world.observer(self, effect)
-        self._plan()
+        self._arm_timer()
 
     def _open(self, effect: OpenStream) -> None:
         stream_id = effect.stream_id
@@ -164,7 +164,7 @@ class SimNode:
             self.address, effect.address, effect.data, replied, failed, timeout_s=effect.timeout_s
         )
 
-    def _plan(self) -> None:
+    def _arm_timer(self) -> None:
         due_s = self.machine.next_timer()
         if self._timer is not None and self._timer.pending:
             if due_s is not None and due_s >= self._timer_due_s:
@@ -180,7 +180,7 @@ class SimNode:
             if due_s is not None and due_s <= self.world.kernel.now:
                 self.perform(self.machine.handle_timer(self.world.kernel.now))
             else:
-                self._plan()
+                self._arm_timer()
 
 
 @dataclass
@@ -200,15 +200,15 @@ class GossipWorld:
         node = self.nodes[name] = SimNode(self, name, address)
         return node
 
-    def start_formed(self, count: int) -> list[SimNode]:
+    def start_converged(self, count: int) -> list[SimNode]:
         """Boot `count` nodes that know each other already."""
         nodes = [self.add(f"n{number}") for number in range(count)]
         for node in nodes:
             node.boot(())
-        acquaint([node.machine for node in nodes])
+        converge([node.machine for node in nodes])
         return nodes
 
-    def agreed(self) -> bool:
+    def has_converged(self) -> bool:
         """Whether all running nodes hold the same table."""
         return len({node.machine.digest for node in self.nodes.values() if node.running}) <= 1
 
@@ -216,9 +216,9 @@ class GossipWorld:
 def event_of(node: SimNode, effect: object, number_of: Callable[[str], int]) -> Event | None:
     """Return what is news of others to a node's scheduling machine; None for what it need not know."""
     if isinstance(effect, StateChanged) and effect.name != node.name:
-        return heard(effect.name, effect.key, effect.value)
+        return to_gossip_event(effect.name, effect.key, effect.value)
     if not isinstance(effect, MemberChanged) or effect.member.name == node.name:
         return None
     change, member, number = effect, effect.member, number_of(effect.member.name)
-    life = MemberUp(member.name, number, member.boot_epoch) if change.new is Status.ALIVE else None
-    return became(member.name, change.new.name if change.new is not None else "FORGOTTEN", life)
+    member_up = MemberUp(member.name, number, member.boot_epoch) if change.new is Status.ALIVE else None
+    return to_member_event(member.name, change.new.name if change.new is not None else "FORGOTTEN", member_up)

@@ -28,9 +28,9 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from scheduler.model.resources import Resources
-from scheduler.text_encoding import field_fault, parse_toml
+from scheduler.text_encoding import describe_field_error, parse_toml
 from sim.errors import BadTrace, BadValue
-from sim.planning.live_snapshot import COPY_BYTES_MAX, Live, parse_live
+from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
 from sim.replay.nodes import NodeSpec
 from sim.text_files import Findings, read_text
 
@@ -39,7 +39,7 @@ TYPES_MAX = 1000
 CORES_MAX = 4096
 """As many as a node may plausibly have."""
 MIB = 1 << 20
-NAMES = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
+NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
 
@@ -77,7 +77,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return `count` such nodes (as many as the file says)."""
         cpu_milli, memory_mib = self.cpu_milli, self.memory_bytes // MIB
         number = self.count if count is None else count
-        names = [*self.names[:number], *(f"{self.name}-{place}" for place in range(len(self.names) + 1, number + 1))]
+        names = [*self.names[:number], *(f"{self.name}-{index}" for index in range(len(self.names) + 1, number + 1))]
         return [NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model) for name in names]
 
     def with_count(self, count: int) -> NodeType:
@@ -117,7 +117,7 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
 
     `said` gets what is doubtful in it.
     """
-    text = read_text(path, COPY_BYTES_MAX)
+    text = read_text(path, SNAPSHOT_BYTES_MAX)
     if not text.strip():
         raise BadTrace(str(path), "the file is empty; define each node type in a [[node]] table")
     if text.lstrip().startswith("{"):
@@ -127,14 +127,14 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
         for entry in msgspec.convert(parse_toml(text), _File).node:
             types.append(_node_type(entry, {each.name for each in types}))
     except msgspec.ValidationError as error:
-        why = ": ".join(field_fault(error))
-        raise BadTrace(str(path), f"{why}; define each node type in a [[node]] table") from None
+        reason = ": ".join(describe_field_error(error))
+        raise BadTrace(str(path), f"{reason}; define each node type in a [[node]] table") from None
     except ValueError as error:
         raise BadTrace(str(path), str(error)) from None
     if not 1 <= sum(each.count for each in types) <= NODES_MAX:
         raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
     if said is not None:
-        tell_doubts(types, said)
+        warn_about_node_sizes(types, said)
     return Cluster(tuple(types))
 
 
@@ -150,13 +150,13 @@ def to_cluster(live: Live) -> Cluster:
         tuple(
             NodeType(
                 name=names[0],
-                cpu=f"{has.cpu_milli}m",
-                memory=has.memory_bytes // MIB * MIB,
+                cpu=f"{allocatable.cpu_milli}m",
+                memory=allocatable.memory_bytes // MIB * MIB,
                 count=len(names),
                 labels=dict(labels),
                 names=tuple(names),
             )
-            for (has, labels), names in kinds.items()
+            for (allocatable, labels), names in kinds.items()
         )
     )
 
@@ -166,33 +166,34 @@ def _node_type(entry: dict[str, object], taken: set[str]) -> NodeType:
     name = entry.get("name", "?")
     try:
         node = msgspec.convert(entry, NodeType)
-        least = min(node.cpu_milli, node.memory_bytes)
+        smallest = min(node.cpu_milli, node.memory_bytes)
     except msgspec.ValidationError as error:
-        raise ValueError(f"node {name}: {_fault(error)}") from None
+        raise ValueError(f"node {name}: {_describe_error(error)}") from None
     except ValueError as error:
         raise ValueError(f"node {name}: {error}") from None
-    if least <= 0 or node.name in taken:
+    if smallest <= 0 or node.name in taken:
         raise ValueError(
-            f"node {node.name}: {'the name is defined twice' if least > 0 else 'cpu and memory must be greater than 0'}"
+            f"node {node.name}: "
+            f"{'the name is defined twice' if smallest > 0 else 'cpu and memory must be greater than 0'}"
         )
     return node
 
 
-def _fault(error: msgspec.ValidationError) -> str:
-    field, why = field_fault(error)
-    return f"{field}: {NAMES if 'matching' in why else why}"
+def _describe_error(error: msgspec.ValidationError) -> str:
+    field, reason = describe_field_error(error)
+    return f"{field}: {NAME_HINT if 'matching' in reason else reason}"
 
 
-def tell_doubts(types: Iterable[NodeType], said: Findings) -> None:
+def warn_about_node_sizes(types: Iterable[NodeType], findings: Findings) -> None:
     """Say which amounts no node has: mostly their unit is missing."""
     for each in types:
         if each.memory_bytes < MIB:
-            said.assume(
+            findings.assume(
                 f"node {each.name}: memory: {each.memory_bytes} bytes is implausibly small (did you omit a unit, as in "
                 "256G?)"
             )
         if each.cpu_milli > CORES_MAX * 1000:
-            said.assume(
+            findings.assume(
                 f"node {each.name}: cpu: {each.cpu_milli // 1000} cores is implausibly large (did you mean millicores, "
                 "as in 64000m?)"
             )
@@ -210,7 +211,7 @@ def parse_node_type(text: str) -> NodeType:
     try:
         node = msgspec.convert(fields, NodeType, strict=False)
     except msgspec.ValidationError as error:
-        raise ValueError(_fault(error)) from None
+        raise ValueError(_describe_error(error)) from None
     if min(node.cpu_milli, node.memory_bytes) <= 0:
         raise ValueError("cpu and memory must be greater than 0.")
     return node
@@ -229,8 +230,8 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
         if node["state"] != "alive":
             left_out.append(node["name"])
             continue
-        has = node["allocatable"]
-        kind = (has["cpu_milli"], has["memory_bytes"], tuple(sorted(node["labels"].items())))
+        allocatable = node["allocatable"]
+        kind = (allocatable["cpu_milli"], allocatable["memory_bytes"], tuple(sorted(node["labels"].items())))
         firsts.setdefault(kind, node["name"])
         counts[kind] += 1
     if not 1 <= len(counts) <= TYPES_MAX:

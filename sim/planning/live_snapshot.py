@@ -19,7 +19,7 @@ from sim.errors import BadTrace, BadValue
 from sim.text_files import read_text
 
 FORMAT = 1
-COPY_BYTES_MAX = 1 << 30
+SNAPSHOT_BYTES_MAX = 1 << 30
 """As large as the file may be."""
 
 
@@ -69,7 +69,7 @@ def decode_page(body: bytes) -> NodeSnapshot:
         raise BadValue("snapshot", error, "The node must run the same version of Fofoca as this command.") from None
 
 
-def joined(pages: list[NodeSnapshot]) -> NodeSnapshot:
+def merge_pages(pages: list[NodeSnapshot]) -> NodeSnapshot:
     jobs = tuple(job for page in pages for job in page.jobs)
     return msgspec.structs.replace(pages[0], jobs=jobs, next=None)
 
@@ -85,7 +85,7 @@ def encode_live(live: Live) -> bytes:
 
 def read_live(path: str | Path) -> Live:
     """Read what `write_live` wrote; raises BadTrace, naming what is wrong."""
-    return parse_live(read_text(path, COPY_BYTES_MAX), path)
+    return parse_live(read_text(path, SNAPSHOT_BYTES_MAX), path)
 
 
 def parse_live(text: str, path: str | Path) -> Live:

@@ -46,8 +46,8 @@ def _blocks(times: Sequence[float], seed: int) -> Iterator[tuple[int, int, float
     first, span_s = times[0], times[-1] - times[0]
     block_s = DAY_S if span_s >= BLOCKS_MIN * DAY_S else (span_s / BLOCKS_MIN or 1.0)
     count = max(1, ceil(span_s / block_s))
-    cuts = [bisect_left(times, first + place * block_s) for place in range(count)] + [len(times)]
+    cuts = [bisect_left(times, first + index * block_s) for index in range(count)] + [len(times)]
     rng = random.Random(f"resample {seed}")
-    for place in range(count):
+    for index in range(count):
         drawn = rng.randrange(count)
-        yield cuts[drawn], cuts[drawn + 1], (place - drawn) * block_s
+        yield cuts[drawn], cuts[drawn + 1], (index - drawn) * block_s

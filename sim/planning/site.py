@@ -22,20 +22,20 @@ from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage
 from sim.results.report import batch_report
-from sim.results.waits import Groups, compared, details_of, waits_table
+from sim.results.waits import Groups, describe_change, details_of, waits_table
 from sim.traces.batch_trace import BatchTrace
 
 MORE_TYPES_MAX = 3
 """So many kinds of nodes are tried with one more, those with the most processors first."""
 DAY_S = 86_400
 TUESDAY = 1
-AS_IT_IS = "as it is"
+BASELINE = "as it is"
 
 
 Settings = Sequence[tuple[str, AnySetting]]
 
 
-class Change(NamedTuple):
+class Scenario(NamedTuple):
     """What is tried; `question`: as one would ask for it, "" for the site as it is."""
 
     name: str
@@ -46,23 +46,23 @@ class Change(NamedTuple):
     outages: Sequence[Outage] = ()
 
 
-def changes_of(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Change]:
+def build_scenarios(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Scenario]:
     """Yield the site as it is, and what is tried beside."""
-    now = Change(AS_IT_IS, "", cluster, settings)
+    now = Scenario(BASELINE, "", cluster, settings)
     yield now
     largest = sorted(cluster.types, key=lambda each: -each.cpu_milli * each.count)[:MORE_TYPES_MAX]
     for kind in largest:
         types = tuple(each.with_count(each.count + 1) if each is kind else each for each in cluster.types)
         question = f"What if there were one more node like {kind.name}?"
-        yield Change(f"1 more {kind.name}", question, Cluster(types), with_further_nodes(settings, Cluster(types)))
-    yield from _third_down(source, now)
-    yield from _limited(source, now)
-    yield from _preempting(now)
+        yield Scenario(f"1 more {kind.name}", question, Cluster(types), with_added_nodes(settings, Cluster(types)))
+    yield from _outage_scenario(source, now)
+    yield from _user_limit_scenario(source, now)
+    yield from _preemption_scenario(now)
     question = "What if the first 20 jobs in the queue had reservations, instead of only the first?"
     yield now._replace(name="conservative", question=question, queue_policy="conservative")
 
 
-def _third_down(source: BatchTrace, now: Change) -> Iterator[Change]:
+def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
     """A third of the nodes is down on the first Tuesday, or where there is none on the second day."""
     begin_s = source.begin_unix_s
     first, last = int(begin_s // DAY_S), int((begin_s + source.workload.submit_s[-1]) // DAY_S)
@@ -82,22 +82,22 @@ def _weekday(day: int) -> int:
     return (day + 3) % 7
 
 
-def _limited(source: BatchTrace, now: Change) -> Iterator[Change]:
+def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
     """No user has more than a quarter of the processors at once, or than the largest job needs."""
     largest = max(source.workload.needs)
-    most = max(now.cluster.processors // 4, largest + largest // 4 + 8)
-    if most >= now.cluster.processors:
+    limit = max(now.cluster.processors // 4, largest + largest // 4 + 8)
+    if limit >= now.cluster.processors:
         return
     limits = dict(now.settings)
     for name, value in {f"user/{EVERYONE}": User(), **limits}.items():
         if isinstance(value, User):
-            cores = min(value.cpu_milli_max or inf, most * 1000)
+            cores = min(value.cpu_milli_max or inf, limit * 1000)
             limits[name] = msgspec.structs.replace(value, cpu_milli_max=int(cores))
-    question = f"What if each user were limited to {most:,} processors at a time?"
-    yield now._replace(name=f"{most} a user", question=question, settings=list(limits.items()))
+    question = f"What if each user were limited to {limit:,} processors at a time?"
+    yield now._replace(name=f"{limit} a user", question=question, settings=list(limits.items()))
 
 
-def _preempting(now: Change) -> Iterator[Change]:
+def _preemption_scenario(now: Scenario) -> Iterator[Scenario]:
     """Partitions of higher tiers take the place of others; where they do, nobody does."""
     tiers = {value.tier: name.partition("/")[2] for name, value in now.settings if isinstance(value, Partition)}
     if len(tiers) < 2:
@@ -111,19 +111,19 @@ def _preempting(now: Change) -> Iterator[Change]:
     yield now._replace(name="preemption", question=question, settings=[*others, rule])
 
 
-def with_further_nodes(settings: Settings, cluster: Cluster) -> Settings:
+def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
     """Return settings whose partitions, where they name nodes of a kind, also have those of it without a name."""
     for kind in cluster.types:
-        if more := [each.name for each in kind.specs()[len(kind.names) :]]:
-            settings = [(name, _with_nodes(each, kind, more)) for name, each in settings]
+        if added := [each.name for each in kind.specs()[len(kind.names) :]]:
+            settings = [(name, _with_nodes(each, kind, added)) for name, each in settings]
     return settings
 
 
-def _with_nodes(setting: AnySetting, kind: NodeType, more: Sequence[str]) -> AnySetting:
+def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> AnySetting:
     if not isinstance(setting, Partition):
         return setting
     constraints = tuple(
-        msgspec.structs.replace(each, values=(*each.values, *more))
+        msgspec.structs.replace(each, values=(*each.values, *added))
         if (each.label, each.operator) == (NODE, Operator.IN) and set(kind.names) & set(each.values)
         else each
         for each in setting.constraints
@@ -149,38 +149,40 @@ def hosts_of(cluster: Cluster | None, source: BatchTrace) -> list[Host]:
     ]
 
 
-def queue_of(source: BatchTrace, change: Change) -> AgentsQueue:
+def queue_of(source: BatchTrace, change: Scenario) -> AgentsQueue:
     rules = Rules(details_of(source), change.settings, change.queue_policy, source.begin_unix_s, change.outages)
     return AgentsQueue(hosts_of(change.cluster, source), rules)
 
 
-def replay_site(source: BatchTrace, change: Change, watch: Watch | None = None) -> Schedule:
+def replay_site(source: BatchTrace, change: Scenario, watch: Watch | None = None) -> Schedule:
     queue = queue_of(source, change)
     schedule = replay_jobs(source.workload, change.cluster.processors, AGENTS, watch=watch, planner=queue)
     return schedule._replace(policy=change.name)
 
 
-def replay_all(source: BatchTrace, changes: Sequence[Change]) -> Iterator[Schedule]:
+def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[Schedule]:
     """Yield how it goes with each change, on all cores. The last one takes longest, and so begins."""
 
     def play(run: Parameters) -> dict[str, Schedule]:
         return {"schedule": replay_site(source, changes[run["change"]])}
 
-    for _, played in sweep(({"change": place} for place in reversed(range(len(changes)))), play):
+    for _, played in sweep(({"change": index} for index in reversed(range(len(changes)))), play):
         yield played["schedule"]._replace(workload=source.workload)
 
 
-def answers_of(changes: Sequence[Change], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
+def answers_of(changes: Sequence[Scenario], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
     """Return what was asked, and what came out."""
-    return [(each.question, compared(columns[AS_IT_IS], columns[each.name])) for each in changes if each.question]
+    return [
+        (each.question, describe_change(columns[BASELINE], columns[each.name])) for each in changes if each.question
+    ]
 
 
 def site_report(
-    name: str, source: BatchTrace, changes: Sequence[Change], schedules: Sequence[Schedule],
+    name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], notes: Sequence[str],
 ) -> str:  # fmt: skip
     """Return the page: questions with their answers, then the waits, then how it went as it is."""
-    waits = [waits_table(columns, columns[AS_IT_IS])]
+    waits = [waits_table(columns, columns[BASELINE])]
     return batch_report(
         schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers_of(changes, columns)
     )

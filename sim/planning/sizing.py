@@ -58,16 +58,16 @@ def size(
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
     search = _Search(judge, types, targets, confidence, tell)
-    singles = [search.fewest(place, start) for place in range(len(types))]
-    good = [fleet for fleet in singles if fleet is not None]
-    if not good:
+    singles = [search.find_smallest(type_index, start) for type_index in range(len(types))]
+    sufficient = [fleet for fleet in singles if fleet is not None]
+    if not sufficient:
         raise BadValue(
             "target", ",".join(each.text for each in targets), "No cluster of up to a million nodes meets this target."
         )
-    best = min(good, key=search.cost)
+    best = min(sufficient, key=search.cost)
     if len(types) > 1 and any(each.price for each in types):
         best = search.mix(best)
-    missed = [search.trial(fleet) for fleet in _larger(best) if not search.good(fleet)]
+    missed = [search.trial(fleet) for fleet in _larger(best) if not search.meets_targets(fleet)]
     return Sizing(search.trial(best), search.price(best), search.trials, missed)
 
 
@@ -81,18 +81,18 @@ def _larger(best: Fleet) -> list[Fleet]:
 class _Search:
     def __init__(
         self, judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float,
-        tell: Callable[[Trial], object],
+        on_trial: Callable[[Trial], object],
     ) -> None:  # fmt: skip
         self._judge = judge
-        self._tell = tell
+        self._on_trial = on_trial
         self._types = types
         self._targets = targets
         self._confidence = confidence
-        self._known: dict[Fleet, Trial] = {}
+        self._trials: dict[Fleet, Trial] = {}
 
     @property
     def trials(self) -> list[Trial]:
-        return list(self._known.values())
+        return list(self._trials.values())
 
     def price(self, fleet: Fleet) -> float:
         return sum(each.price * count for each, count in zip(self._types, fleet, strict=True))
@@ -101,27 +101,27 @@ class _Search:
         return self.price(fleet), sum(fleet)
 
     def trial(self, fleet: Fleet) -> Trial:
-        known = self._known.get(fleet)
+        known = self._trials.get(fleet)
         if known is None:
             runs = self._judge(fleet) if any(fleet) else None
             met = [all(target.met(figures) for target in self._targets) for figures in runs or ()]
             share = sum(met) / len(met) if met else 0.0
-            known = self._known[fleet] = Trial(fleet, share, runs[0] if runs else {})
-            self._tell(known)
+            known = self._trials[fleet] = Trial(fleet, share, runs[0] if runs else {})
+            self._on_trial(known)
         return known
 
-    def good(self, fleet: Fleet) -> bool:
+    def meets_targets(self, fleet: Fleet) -> bool:
         return self.trial(fleet).share >= self._confidence
 
-    def fewest(self, place: int, start: int, beside: Fleet | None = None) -> Fleet | None:
+    def find_smallest(self, type_index: int, start: int, base_fleet: Fleet | None = None) -> Fleet | None:
         """Return the fewest nodes of one type that are enough (beside others), None if none are."""
-        base = beside or (0,) * len(self._types)
+        base = base_fleet or (0,) * len(self._types)
 
         def fleet(count: int) -> Fleet:
-            return (*base[:place], count, *base[place + 1 :])
+            return (*base[:type_index], count, *base[type_index + 1 :])
 
         low, high = -1, max(1, start)
-        while not self.good(fleet(high)):
+        while not self.meets_targets(fleet(high)):
             low, high = high, high * 2
             if high > NODES_MAX:
                 return None
@@ -130,7 +130,7 @@ class _Search:
             middle = (low + high) // 2
             if floor < 0 and middle == 0 and not any(fleet(0)):
                 break
-            low, high = (low, middle) if self.good(fleet(middle)) else (middle, high)
+            low, high = (low, middle) if self.meets_targets(fleet(middle)) else (middle, high)
         return fleet(high)
 
     def mix(self, best: Fleet) -> Fleet:
@@ -138,9 +138,9 @@ class _Search:
         main = max(range(len(best)), key=best.__getitem__)
         for other in range(len(best)):
             for share in SHARES_TRIED if other != main else ():
-                kept = list((0,) * len(best))
-                kept[main] = round(max(best) * share)
-                mixed = self.fewest(other, 1, tuple(kept))
+                partial_fleet = list((0,) * len(best))
+                partial_fleet[main] = round(max(best) * share)
+                mixed = self.find_smallest(other, 1, tuple(partial_fleet))
                 if mixed is not None and self.cost(mixed) < self.cost(best):
                     best = mixed
         return best

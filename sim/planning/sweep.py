@@ -42,26 +42,26 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
 
     Raises BadTrace for a file that is no sweep's, so that nothing of somebody's is written over.
     """
-    kept: dict[str, Mapping[str, Any]] = {}
+    results: dict[str, Mapping[str, Any]] = {}
     try:
         lines = Path(path).read_text(encoding="utf-8").splitlines()
     except FileNotFoundError:
-        return kept
+        return results
     except (OSError, UnicodeDecodeError) as error:
         raise BadTrace(str(path), f"cannot read the file: {error}") from None
     for number, line in enumerate(lines, 1):
         try:
             entry = parse_json(line)
-            kept[key(entry["run"])] = entry["figures"]
+            results[key(entry["run"])] = entry["figures"]
         except (BadText, TypeError, KeyError):
             if number < len(lines) or len(lines) == 1:
                 raise BadTrace(
                     str(path), "the line is not a sweep result; choose another output file", number
                 ) from None
-    return kept
+    return results
 
 
-def cut_broken_line(path: str | Path) -> None:
+def truncate_partial_line(path: str | Path) -> None:
     """Take off a last line that a crash left without its end; call it after `read_results`."""
     file = Path(path)
     if file.exists() and (content := file.read_bytes()) and not content.endswith(b"\n"):
@@ -83,11 +83,11 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
         yield from ((run, work(run)) for run in todo)
         return
     context = multiprocessing.get_context("fork")
-    with context.Pool(count, initializer=_obey_the_pool) as pool:
+    with context.Pool(count, initializer=_init_worker_signals) as pool:
         yield from pool.imap_unordered(_run, todo)
 
 
-def _obey_the_pool() -> None:
+def _init_worker_signals() -> None:
     """Ctrl-C is for the one who reads the results; SIGTERM, which ends a pool's processes, for nobody else to catch."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 
 from sim.planning.cluster import Cluster
 from sim.planning.resample import resample_jobs, resample_visits
-from sim.planning.site import Settings, hosts_of, with_further_nodes
+from sim.planning.site import Settings, hosts_of, with_added_nodes
 from sim.replay.agents_queue import AgentsQueue, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, replay_jobs
 from sim.replay.nodes import NodeSpec
-from sim.replay.overcommit import ONCE, Ratios, overcommit
+from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
 from sim.replay.tasks import Outcome, Visit, visit
 from sim.replay.usage import Usage
 from sim.replay.workload import Workload
@@ -35,7 +35,7 @@ class BatchInputs:
     def __init__(self, source: BatchTrace, settings: Settings = ()) -> None:
         self.workload = source.workload
         self._source, self._settings = source, settings
-        self._drawn: dict[int, Workload] = {0: source.workload}
+        self._inputs: dict[int, Workload] = {0: source.workload}
 
     @property
     def largest(self) -> int:
@@ -50,9 +50,9 @@ class BatchInputs:
         return area / ((times[-1] - times[0]) or 1.0)
 
     def get(self, number: int) -> Workload:
-        if number not in self._drawn:
-            self._drawn[number] = resample_jobs(self.workload, number)
-        return self._drawn[number]
+        if number not in self._inputs:
+            self._inputs[number] = resample_jobs(self.workload, number)
+        return self._inputs[number]
 
     def run(self, number: int, machine: int | Cluster, policy: str, clairvoyant: bool = False) -> dict[str, float]:
         """Return an input's figures on so many processors, or on nodes. Jobs that are refused are unfinished ones."""
@@ -67,7 +67,7 @@ class BatchInputs:
         rules = Rules(details_of(source), self._settings, begin_unix_s=source.begin_unix_s)
         if isinstance(machine, int):
             return AgentsQueue([Host("machine", machine)], rules, pool=True)
-        settings = with_further_nodes(self._settings, machine)
+        settings = with_added_nodes(self._settings, machine)
         return AgentsQueue(hosts_of(machine, source), rules._replace(settings=settings))
 
 
@@ -76,18 +76,23 @@ class NodeInputs:
 
     def __init__(self, visits: Sequence[Visit]) -> None:
         self.visits = visits
-        self._drawn: dict[int, Sequence[Visit]] = {0: visits}
+        self._inputs: dict[int, Sequence[Visit]] = {0: visits}
 
     def get(self, number: int) -> Sequence[Visit]:
-        if number not in self._drawn:
-            self._drawn[number] = resample_visits(self.visits, number)
-        return self._drawn[number]
+        if number not in self._inputs:
+            self._inputs[number] = resample_visits(self.visits, number)
+        return self._inputs[number]
 
     def run(
-        self, number: int, specs: Sequence[NodeSpec], policy: str, ratios: Ratios = ONCE, usage: Usage | None = None
+        self,
+        number: int,
+        specs: Sequence[NodeSpec],
+        policy: str,
+        ratios: Ratios = NO_OVERCOMMIT,
+        usage: Usage | None = None,
     ) -> Mapping[str, float]:
         """Return an input's figures on these nodes; with a ratio or a use, those of overcommit too."""
-        if ratios == ONCE and usage is None:
+        if ratios == NO_OVERCOMMIT and usage is None:
             return node_figures(visit(specs, self.get(number), policy))
         result = overcommit(specs, self.get(number), policy, ratios, usage)
         return {

@@ -29,7 +29,7 @@ from scheduler.model.events import Drain, Event, MessagesReceived, SubmitJob
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_id import NODE_NUMBER_MAX
 from scheduler.model.messages import BATCH_MAX, Gone
-from scheduler.model.ranges import has
+from scheduler.model.ranges import ranges_contain
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.settings import SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
@@ -128,10 +128,10 @@ class Comparison(NamedTuple):
 
 def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: Watch | None = None) -> Comparison:
     """Return both futures; raises BadValue for what can't be tried. `watch(virtual time, horizon)` ends it by False."""
-    check(live, changes)
+    check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
-    now, then = _Copy(live, Changes(), horizon_s), _Copy(live, changes, horizon_s)
+    now, then = _Forecast(live, Changes(), horizon_s), _Forecast(live, changes, horizon_s)
     complete = [copy.run(watch) for copy in (now, then)]
     until_s = max(now.kernel.now, then.kernel.now)
     for copy in (now, then) if all(complete) else ():
@@ -139,7 +139,7 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     return Comparison(now.future(complete[0]), then.future(complete[1]))
 
 
-def assumed(live: Live, changes: Changes) -> Iterator[str]:
+def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
     """Yield what a copy leaves open, and how that is taken."""
     specs = [job.record.spec for _, job in live.jobs()] + list(changes.jobs)
     batch = [spec for spec in specs if spec.kind is not JobKind.SERVICE]
@@ -157,7 +157,7 @@ def assumed(live: Live, changes: Changes) -> Iterator[str]:
         yield f"the new jobs belong to {changes.owner!r}{known}"
 
 
-def check(live: Live, changes: Changes) -> None:
+def check_changes(live: Live, changes: Changes) -> None:
     """Raise BadValue for a change that makes no sense on this cluster."""
     known = [node.node for node in live.nodes]
     if not known:
@@ -181,7 +181,7 @@ def check(live: Live, changes: Changes) -> None:
         raise BadValue("job", f"a list of {len(changes.jobs)} jobs", f"Add at most {NEW_JOBS_MAX} jobs.")
 
 
-class _Copy(Machines):
+class _Forecast(Machines):
     def __init__(self, live: Live, changes: Changes, horizon_s: float) -> None:
         self.unix_began_s = live.taken_unix_s
         self._live, self._changes, self._horizon_s = live, changes, horizon_s
@@ -197,17 +197,17 @@ class _Copy(Machines):
         listeners = {home for home, _ in live.jobs()} | {host.name for host in hosts[:3]}
         super().__init__(hosts, sorted(listeners), Links(gossip_s=0.0))
         self._remaining = self._rebuild()
-        self._loads = {host.name: _Loads(host) for host in hosts}
+        self._loads = {host.name: _LoadMeter(host) for host in hosts}
 
     # --- the hosts, as the snapshot has them and as the changes want them
 
     def _host(self, node: NodeSnapshot) -> Host:
         report = node.report
         assert report is not None
-        gone = node.node in self._changes.remove
-        has = Resources() if gone else _without_whole(report.allocatable)
-        host = Host(node.node, report.number, has, report.labels, self._config(node))
-        accepting = report.accepting and not gone
+        is_removed = node.node in self._changes.remove
+        capacity = Resources() if is_removed else _without_whole(report.allocatable)
+        host = Host(node.node, report.number, capacity, report.labels, self._config(node))
+        accepting = report.accepting and not is_removed
         host.disk[META][DRAIN_KEY] = _encode(DrainRecord(accepting, report.draining, None))
         self._common_rows(host, node)
         return host
@@ -215,12 +215,12 @@ class _Copy(Machines):
     def _config(self, node: NodeSnapshot) -> SchedulerConfig:
         rules = node.rules
         assert rules is not None
-        given = msgspec.structs.asdict(rules)
+        values = msgspec.structs.asdict(rules)
         for name in ("cpu", "memory"):
             ratio = getattr(self._changes, f"{name}_ratio")
             if ratio is not None:
-                given[f"{name}_ratio_permille"] = round(ratio * 1000)
-        return quiet_config(**given, left_grace_s=LEFT_GRACE_S, lost_grace_s=LEFT_GRACE_S)
+                values[f"{name}_ratio_permille"] = round(ratio * 1000)
+        return quiet_config(**values, left_grace_s=LEFT_GRACE_S, lost_grace_s=LEFT_GRACE_S)
 
     def _common_rows(self, host: Host, node: NodeSnapshot) -> None:
         for name, value in node.settings:
@@ -234,15 +234,15 @@ class _Copy(Machines):
         names = {node.node for node in self._live.nodes}
         hosts = []
         for number, kind in self._changes.add:
-            for place in range(1, number + 1):
-                name = f"{kind.name}-new-{place}"
+            for index in range(1, number + 1):
+                name = f"{kind.name}-new-{index}"
                 while name in names:
                     name += "x"
                 names.add(name)
                 model = self._nodes.get(kind.name, self._live.nodes[0])
-                has = Resources(kind.cpu_milli, kind.memory_bytes, self._extra(kind))
+                capacity = Resources(kind.cpu_milli, kind.memory_bytes, self._extra(kind))
                 labels = tuple(sorted(kind.labels.items()))
-                host = Host(name, next(numbers), has, labels, self._config(model))
+                host = Host(name, next(numbers), capacity, labels, self._config(model))
                 self._common_rows(host, msgspec.structs.replace(model, charges=()))
                 hosts.append(host)
         return hosts
@@ -273,7 +273,7 @@ class _Copy(Machines):
             for index, task in job.tasks:
                 disk[TASKS][f"{record.id}.{index}"] = _encode(self._task(task))
                 id_ = AllocationId(record.id, index, task.attempt)
-                if not self._runs(task):
+                if not self._is_running(task):
                     continue
                 self._ran[record.id, index] = task.node
                 self._attempts[record.id, index] = task.attempt
@@ -282,26 +282,26 @@ class _Copy(Machines):
                 config = self.hosts[task.node].config
                 left_s = ends.get(str(id_))
                 remaining[id_] = expected_run_s(record.spec, config) if left_s is None else max(1.0, left_s)
-                self._hold(home, record.owner, id_, record.spec, task.node, remaining[id_], nodes)
+                self._add_allocation(home, record.owner, id_, record.spec, task.node, remaining[id_], nodes)
         return remaining
 
-    def _runs(self, task: TaskRecord) -> bool:
+    def _is_running(self, task: TaskRecord) -> bool:
         return phase_of(task) in LIVE and task.admitted and task.node in self._nodes
 
     def _task(self, task: TaskRecord) -> TaskRecord:
-        if self._runs(task) or phase_of(task) not in LIVE:
+        if self._is_running(task) or phase_of(task) not in LIVE:
             return msgspec.structs.replace(task, boot_epoch=1, leaving="")
         # Asked for and not yet answered, or on a node of which nothing is known.
         return msgspec.structs.replace(task, state=State.PENDING, node="", admitted=False, leaving="")
 
-    def _hold(
+    def _add_allocation(
         self, home: str, owner: str, id_: AllocationId, spec: JobSpec, node: str, left_s: float, nodes: tuple[str, ...]
     ) -> None:
         """It runs there; its time limit is what is left of it, so that plans are made of that."""
         host = self.hosts[node]
         limit_s = None if left_s == inf else left_s
-        order = Allocation(id_, home, owner, msgspec.structs.replace(spec, time_limit_s=limit_s), nodes)
-        host.disk[ALLOCATIONS][str(id_)] = _encode(AllocationRecord(order))
+        allocation = Allocation(id_, home, owner, msgspec.structs.replace(spec, time_limit_s=limit_s), nodes)
+        host.disk[ALLOCATIONS][str(id_)] = _encode(AllocationRecord(allocation))
         host.running[id_] = None
 
     # --- the run
@@ -313,20 +313,20 @@ class _Copy(Machines):
             if left_s < inf:
                 host = self.hosts[self._ran[id_.job, id_.index]]
                 self.kernel.after(left_s, self._end, host, id_, Result(exit_code=0))
-        self._tell_removed()
+        self._notify_removed_nodes()
         for name, deadline_s in self._changes.drain.items():
             self.post(self.hosts[name], Drain(deadline_s, self.unix_began_s))
         self._submit()
         self.kernel.run_until(SETTLED_S)
         for loads in self._loads.values():
             loads.settle(self.kernel.now)
-        while self.kernel.now < self._horizon_s and not self._quiet():
+        while self.kernel.now < self._horizon_s and not self._is_settled():
             self.kernel.run_until(min(self.kernel.now + STEP_S, self._horizon_s))
             if watch is not None and not watch(self.kernel.now, self._horizon_s):
                 return False
         return True
 
-    def _tell_removed(self) -> None:
+    def _notify_removed_nodes(self) -> None:
         """Nodes ask a home that came back about its tasks at once; a home asks its own node later: say it now."""
         for name in self._changes.remove:
             ran = (key for key, node in self._ran.items() if node == name and self._jobs[key[0]][0] == name)
@@ -351,11 +351,11 @@ class _Copy(Machines):
             except SchedulerError as error:
                 self._refused.append(f"{spec.name}: {error}")
 
-    def on_answer(self, answer: object, event: Event) -> None:
-        if isinstance(event, SubmitJob) and isinstance(answer, int):
-            self._new.append((answer, event.spec))
+    def on_response(self, response: object, event: Event) -> None:
+        if isinstance(event, SubmitJob) and isinstance(response, int):
+            self._new.append((response, event.spec))
 
-    def _quiet(self) -> bool:
+    def _is_settled(self) -> bool:
         """Whether nothing waits, or nothing will ever come free for what waits."""
         waits = any(host.agent is not None and any(_waits(host)) for host in self.hosts.values())
         if not waits:
@@ -401,23 +401,23 @@ class _Copy(Machines):
         waits = [each for each in waits if each.waiting]
         new = [self._wait(job, self._changes.owner, spec) for job, spec in self._new]
         now_s = self.kernel.now
-        loads = [self._loads[name].told(now_s) for name in self.hosts if name not in self._changes.remove]
+        loads = [self._loads[name].summary(now_s) for name in self.hosts if name not in self._changes.remove]
         return Future(waits, new, self._refused, self._moved(), loads, now_s, complete)
 
     def _wait(self, job: int, owner: str, spec: JobSpec) -> Wait:
         copy = self._jobs[job][1] if job in self._jobs else None
-        waiting = [index for index in spec.indices() if copy is None or self._waited(copy, index)]
+        waiting = [index for index in spec.indices() if copy is None or self._was_pending(copy, index)]
         starts = sorted(self._placed[job, index][0] for index in waiting if (job, index) in self._placed)
         last_s = starts[-1][0] if starts and len(starts) == len(waiting) else None
         nodes = tuple(dict.fromkeys(name for _, name in starts))
         first_s = starts[0][0] if starts else None
         return Wait(job, spec.name, owner, len(waiting), len(starts), first_s, last_s, nodes)
 
-    def _waited(self, job: JobCopy, index: int) -> bool:
-        gone = job.record.cancelled_tasks
+    def _was_pending(self, job: JobCopy, index: int) -> bool:
+        cancelled = job.record.cancelled_tasks
         if any(first <= index <= last for _, first, last in job.ended):
             return False
-        if gone and has(gone, job.record.spec.indices().index(index)):
+        if cancelled and ranges_contain(cancelled, job.record.spec.indices().index(index)):
             return False
         return (job.record.id, index) not in self._ran
 
@@ -436,7 +436,7 @@ class _Copy(Machines):
         return moves
 
 
-class _Loads:
+class _LoadMeter:
     """What is committed on a node, over time."""
 
     def __init__(self, host: Host) -> None:
@@ -446,24 +446,24 @@ class _Loads:
         self._settled: tuple[Resources, int] = (Resources(), 0)
 
     def add(self, now_s: float, request: Resources, sign: int) -> None:
-        self._pass_to(now_s)
+        self._advance_to(now_s)
         self._held = self._held + request * sign
         self._tasks += sign
 
     def settle(self, now_s: float) -> None:
         """This is how it is once the changes have been carried out."""
-        self._pass_to(now_s)
+        self._advance_to(now_s)
         self._settled = self._held, self._tasks
 
-    def told(self, now_s: float) -> Load:
-        self._pass_to(now_s)
-        has, (held, tasks) = self._host.capacity, self._settled
-        cpu, memory = max(1, has.cpu_milli), max(1, has.memory_bytes)
+    def summary(self, now_s: float) -> Load:
+        self._advance_to(now_s)
+        capacity, (held, tasks) = self._host.capacity, self._settled
+        cpu, memory = max(1, capacity.cpu_milli), max(1, capacity.memory_bytes)
         span_s = now_s or 1.0
         means = self._cpu_area / span_s / cpu, self._memory_area / span_s / memory
         return Load(self._host.name, held.cpu_milli / cpu, held.memory_bytes / memory, *means, tasks)
 
-    def _pass_to(self, now_s: float) -> None:
+    def _advance_to(self, now_s: float) -> None:
         self._cpu_area += (now_s - self._now_s) * self._held.cpu_milli
         self._memory_area += (now_s - self._now_s) * self._held.memory_bytes
         self._now_s = now_s

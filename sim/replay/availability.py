@@ -47,13 +47,13 @@ class Releases:
             block -= 1
             lasts[block] = time_s
         times = self._times[block]
-        place = bisect_left(times, time_s)
+        index = bisect_left(times, time_s)
         self._sums[block] += amount
-        if place < len(times) and times[place] == time_s:
-            self._amounts[block][place] += amount
+        if index < len(times) and times[index] == time_s:
+            self._amounts[block][index] += amount
             return
-        times.insert(place, time_s)
-        self._amounts[block].insert(place, amount)
+        times.insert(index, time_s)
+        self._amounts[block].insert(index, amount)
         if time_s < self.next_s:
             self.next_s = time_s
         if len(times) > BLOCK_MAX:
@@ -63,14 +63,14 @@ class Releases:
         """Take back an expectation that was added; KeyError when nothing was."""
         block = bisect_left(self._lasts, time_s)
         times = self._times[block] if block < len(self._times) else []
-        place = bisect_left(times, time_s)
-        if place == len(times) or times[place] != time_s:
+        index = bisect_left(times, time_s)
+        if index == len(times) or times[index] != time_s:
             raise KeyError(time_s)
         amounts = self._amounts[block]
         self._sums[block] -= amount
-        amounts[place] -= amount
-        if amounts[place] == 0:
-            del times[place], amounts[place]
+        amounts[index] -= amount
+        if amounts[index] == 0:
+            del times[index], amounts[index]
             if times:
                 self._lasts[block] = times[-1]
             else:
@@ -156,7 +156,7 @@ class Profile:
         if end_s <= start_s:
             return
         free, times = self._free, self._times
-        first, last = self._cut(start_s), self._cut(end_s)
+        first, last = self._split_at(start_s), self._split_at(end_s)
         free[first:last] = [each - amount for each in free[first:last]]
         for edge in (last, first):
             if 0 < edge < len(free) and free[edge] == free[edge - 1]:
@@ -171,18 +171,18 @@ class Profile:
         """
         times, free = self._times, self._free
         count = len(times)
-        place = 0
-        while place < count:
-            while place < count and free[place] < amount:
-                place += 1
-            if place == count or times[place] >= before_s:
+        index = 0
+        while index < count:
+            while index < count and free[index] < amount:
+                index += 1
+            if index == count or times[index] >= before_s:
                 return before_s
-            start = times[place]
+            start = times[index]
             end = min(start + duration_s, before_s)
-            place += 1
-            while place < count and times[place] < end and free[place] >= amount:
-                place += 1
-            if place == count or times[place] >= end:
+            index += 1
+            while index < count and times[index] < end and free[index] >= amount:
+                index += 1
+            if index == count or times[index] >= end:
                 return start
         return before_s
 
@@ -194,10 +194,10 @@ class Profile:
         """Yield (from when, how much is free), in order of time."""
         yield from zip(self._times, self._free, strict=True)
 
-    def _cut(self, time_s: float) -> int:
+    def _split_at(self, time_s: float) -> int:
         """Return the index of the step that begins at a time; make one if there is none."""
-        place = bisect_left(self._times, time_s)
-        if place == len(self._times) or self._times[place] != time_s:
-            self._times.insert(place, time_s)
-            self._free.insert(place, self._free[place - 1])
-        return place
+        index = bisect_left(self._times, time_s)
+        if index == len(self._times) or self._times[index] != time_s:
+            self._times.insert(index, time_s)
+            self._free.insert(index, self._free[index - 1])
+        return index

@@ -34,7 +34,7 @@ from scheduler.model.errors import SchedulerError
 from sim.replay.availability import Profile, Releases
 from sim.replay.candidates import Candidates, WaitingJob
 
-NOBODY: tuple[int, ...] = ()
+NO_JOBS: tuple[int, ...] = ()
 
 
 class NeverFits(SchedulerError):
@@ -82,7 +82,7 @@ class Fcfs:
         self._running: dict[int, tuple[int, float]] = {}
         self._head: WaitingJob | None = None
         self._behind: dict[int, WaitingJob] = {}
-        self._line: deque[WaitingJob] = deque()
+        self._queue: deque[WaitingJob] = deque()
         self._arrivals = 0
 
     @property
@@ -98,15 +98,15 @@ class Fcfs:
             return (job,)
         arrival = WaitingJob(job, need, estimate_s, self._arrivals)
         if self._head is None:
-            self._lead(arrival)
+            self._set_head(arrival)
         elif freed:
-            self._join(arrival)
+            self._enqueue(arrival)
             return self._pass(now_s)
-        elif self._slips_in(now_s, arrival):
+        elif self._try_backfill(now_s, arrival):
             return (job,)
         else:
-            self._join(arrival)
-        return NOBODY
+            self._enqueue(arrival)
+        return NO_JOBS
 
     def ended(self, now_s: float, job: int) -> Sequence[int]:
         need, end_s = self._running.pop(job)
@@ -115,19 +115,19 @@ class Fcfs:
             self._releases.remove(end_s, need)
             self.free += need
             freed = True
-        return self._pass(now_s) if freed and self._head is not None else NOBODY
+        return self._pass(now_s) if freed and self._head is not None else NO_JOBS
 
     def withdrawn(self, now_s: float, job: int) -> Sequence[int]:
         if self._head is not None and self._head.job == job:
-            self._lead(self._next())
+            self._set_head(self._next())
         else:
-            self._leave(self._behind[job])
+            self._dequeue(self._behind[job])
         self._expire(now_s)
-        return self._pass(now_s) if self._head is not None else NOBODY
+        return self._pass(now_s) if self._head is not None else NO_JOBS
 
     def woken(self, now_s: float) -> Sequence[int]:
         """Nothing is ever planned for a time without an event."""
-        return NOBODY
+        return NO_JOBS
 
     def _expire(self, now_s: float) -> bool:
         due = self._releases.expire(now_s)
@@ -148,30 +148,30 @@ class Fcfs:
             self._start(now_s, head.job, head.need, head.estimate_s)
             started.append(head.job)
             head = self._next()
-        self._lead(head)
+        self._set_head(head)
         return started
 
-    def _lead(self, head: WaitingJob | None) -> None:
+    def _set_head(self, head: WaitingJob | None) -> None:
         self._head = head
 
     def _next(self) -> WaitingJob | None:
         """Take the next from behind the head; the queue still lists those that started out of order or left."""
-        line = self._line
-        while line:
-            first = line.popleft()
+        queue = self._queue
+        while queue:
+            first = queue.popleft()
             if self._behind.get(first.job) is first:
-                self._leave(first)
+                self._dequeue(first)
                 return first
         return None
 
-    def _join(self, job: WaitingJob) -> None:
-        self._line.append(job)
+    def _enqueue(self, job: WaitingJob) -> None:
+        self._queue.append(job)
         self._behind[job.job] = job
 
-    def _leave(self, job: WaitingJob) -> None:
+    def _dequeue(self, job: WaitingJob) -> None:
         del self._behind[job.job]
 
-    def _slips_in(self, now_s: float, arrival: WaitingJob) -> bool:
+    def _try_backfill(self, now_s: float, arrival: WaitingJob) -> bool:
         """Whether a job that arrives behind a waiting head was started."""
         return False
 
@@ -203,46 +203,46 @@ class Easy(Fcfs):
     def _pass(self, now_s: float) -> Sequence[int]:
         started = list(super()._pass(now_s))
         candidates = self._candidates
-        if candidates.any_within(self.free):
+        if candidates.has_job_within(self.free):
             shadow_s = self._plan()
             for each in candidates.pick(now_s, self.free, shadow_s, self._extra):
                 del self._behind[each.job]
-                self._start_beside(now_s, each)
+                self._start_backfilled(now_s, each)
                 started.append(each.job)
         return started
 
-    def _slips_in(self, now_s: float, arrival: WaitingJob) -> bool:
+    def _try_backfill(self, now_s: float, arrival: WaitingJob) -> bool:
         if arrival.need > self.free:
             return False
         in_time = now_s + arrival.estimate_s <= self._plan()
         if in_time or arrival.need <= self._extra:
-            self._start_beside(now_s, arrival)
+            self._start_backfilled(now_s, arrival)
             return True
         return False
 
-    def _start_beside(self, now_s: float, job: WaitingJob) -> None:
+    def _start_backfilled(self, now_s: float, job: WaitingJob) -> None:
         """Start a job beside the head's reservation, which stays as it is but for the extra."""
         self._start(now_s, job.job, job.need, job.estimate_s)
         if self._shadow_s is not None and now_s + job.estimate_s > self._shadow_s:
             self._extra -= job.need
 
-    def _lead(self, head: WaitingJob | None) -> None:
+    def _set_head(self, head: WaitingJob | None) -> None:
         self._head = head
         self._shadow_s = None
 
-    def _join(self, job: WaitingJob) -> None:
-        super()._join(job)
+    def _enqueue(self, job: WaitingJob) -> None:
+        super()._enqueue(job)
         self._candidates.add(self._order(job), job)
 
-    def _leave(self, job: WaitingJob) -> None:
-        super()._leave(job)
+    def _dequeue(self, job: WaitingJob) -> None:
+        super()._dequeue(job)
         self._candidates.remove(self._order(job), job)
 
     def _order(self, job: WaitingJob) -> float:
         return job.estimate_s if self._shortest_first else 0
 
 
-class _Planned:
+class _PlannedJob:
     __slots__ = ("estimate_s", "need", "start_s")
 
     def __init__(self, need: int, estimate_s: float, start_s: float) -> None:
@@ -259,7 +259,7 @@ class Conservative:
         self.wake_s: float = inf
         self._profile = Profile(-inf, processors)
         self._running: dict[int, tuple[int, float]] = {}
-        self._planned: dict[int, _Planned] = {}
+        self._planned: dict[int, _PlannedJob] = {}
         self._starts: list[tuple[float, int, int]] = []
         self._changes = 0
 
@@ -279,8 +279,8 @@ class Conservative:
         if start_s <= now_s:
             self._running[job] = (need, now_s + estimate_s)
             return [*started, job]
-        self._planned[job] = _Planned(need, estimate_s, start_s)
-        self._promise(job, start_s)
+        self._planned[job] = _PlannedJob(need, estimate_s, start_s)
+        self._schedule_start(job, start_s)
         return started
 
     def ended(self, now_s: float, job: int) -> Sequence[int]:
@@ -299,13 +299,13 @@ class Conservative:
         """Start the jobs whose promised time has come."""
         self._profile.advance(now_s)
         if now_s < self.wake_s:
-            return NOBODY
+            return NO_JOBS
         started = []
         while self._starts and self._starts[0][0] <= now_s:
             start_s, _, job = heappop(self._starts)
             plan = self._planned.get(job)
             if plan is not None and plan.start_s == start_s:
-                self._begin(job, plan)
+                self._start(job, plan)
                 started.append(job)
         self._set_wake()
         return started
@@ -323,17 +323,17 @@ class Conservative:
                 if start_s <= now_s:
                     started.append(job)
                 else:
-                    self._promise(job, start_s)
+                    self._schedule_start(job, start_s)
         for job in started:
-            self._begin(job, self._planned[job])
+            self._start(job, self._planned[job])
         self._set_wake()
         return started
 
-    def _begin(self, job: int, plan: _Planned) -> None:
+    def _start(self, job: int, plan: _PlannedJob) -> None:
         del self._planned[job]
         self._running[job] = (plan.need, plan.start_s + plan.estimate_s)
 
-    def _promise(self, job: int, start_s: float) -> None:
+    def _schedule_start(self, job: int, start_s: float) -> None:
         self._changes += 1
         heappush(self._starts, (start_s, self._changes, job))
         if start_s < self.wake_s:

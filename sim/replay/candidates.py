@@ -27,7 +27,7 @@ class WaitingJob(NamedTuple):
 class _Block:
     """Up to BLOCK_MAX waiting jobs in order; parallel lists, because a pass reads little else than numbers."""
 
-    __slots__ = ("estimates", "jobs", "keys", "least_need", "needs", "shortest_s")
+    __slots__ = ("estimates", "jobs", "keys", "min_need", "needs", "shortest_s")
 
     def __init__(self, keys: list[Key], jobs: list[WaitingJob]) -> None:
         self.keys = keys
@@ -37,19 +37,19 @@ class _Block:
         self.summarise()
 
     def summarise(self) -> None:
-        self.least_need = min(self.needs)
+        self.min_need = min(self.needs)
         self.shortest_s = min(self.estimates)
 
-    def insert(self, place: int, key: Key, job: WaitingJob) -> None:
-        self.keys.insert(place, key)
-        self.jobs.insert(place, job)
-        self.needs.insert(place, job.need)
-        self.estimates.insert(place, job.estimate_s)
-        self.least_need = min(self.least_need, job.need)
+    def insert(self, position: int, key: Key, job: WaitingJob) -> None:
+        self.keys.insert(position, key)
+        self.jobs.insert(position, job)
+        self.needs.insert(position, job.need)
+        self.estimates.insert(position, job.estimate_s)
+        self.min_need = min(self.min_need, job.need)
         self.shortest_s = min(self.shortest_s, job.estimate_s)
 
-    def remove(self, place: int) -> None:
-        del self.keys[place], self.jobs[place], self.needs[place], self.estimates[place]
+    def remove(self, position: int) -> None:
+        del self.keys[position], self.jobs[position], self.needs[position], self.estimates[position]
 
 
 class Candidates:
@@ -88,13 +88,13 @@ class Candidates:
             index -= 1
         block = self._blocks[index]
         block.remove(bisect_left(block.keys, key))
-        self._changed(index)
+        self._refresh_block(index)
         self.count -= 1
 
-    def any_within(self, free: int) -> bool:
+    def has_job_within(self, free: int) -> bool:
         """Whether any job needs at most that much."""
         for block in self._blocks:  # noqa: SIM110 - asked after every end; a generator costs three times as much
-            if block.least_need <= free:
+            if block.min_need <= free:
                 return True
         return False
 
@@ -108,32 +108,32 @@ class Candidates:
         index = 0
         while index < len(self._blocks) and free > 0:
             block = self._blocks[index]
-            least = block.least_need
-            if least > free or (least > extra and now_s + block.shortest_s > shadow_s):
+            min_need = block.min_need
+            if min_need > free or (min_need > extra and now_s + block.shortest_s > shadow_s):
                 index += 1
                 continue
             chosen = []
-            for place, need in enumerate(block.needs):
+            for position, need in enumerate(block.needs):
                 if need > free:
                     continue
-                if now_s + block.estimates[place] > shadow_s:
+                if now_s + block.estimates[position] > shadow_s:
                     if need > extra:
                         continue
                     extra -= need
                 free -= need
-                chosen.append(place)
+                chosen.append(position)
             if not chosen:
                 index += 1
                 continue
-            picked += [block.jobs[place] for place in chosen]
-            for place in reversed(chosen):
-                block.remove(place)
-            if not self._changed(index):
+            picked += [block.jobs[position] for position in chosen]
+            for position in reversed(chosen):
+                block.remove(position)
+            if not self._refresh_block(index):
                 index += 1
         self.count -= len(picked)
         return picked
 
-    def _changed(self, index: int) -> bool:
+    def _refresh_block(self, index: int) -> bool:
         """Bring a block's summary up to date after removals; whether the block is gone for being empty."""
         block = self._blocks[index]
         if block.keys:

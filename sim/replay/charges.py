@@ -19,38 +19,38 @@ class Charges:
         self._earlier: dict[Owner, float] = {}
         self._today: dict[Owner, float] = {}
         self._changed: dict[Owner, None] = {}
-        self._told_in_morning = False
+        self._reported_before_noon = False
 
     def add(self, now_s: float, owner: Owner, core_s: float) -> None:
-        self._turn(now_s)
+        self._advance_day(now_s)
         self._today[owner] = self._today.get(owner, 0.0) + core_s
         self._changed[owner] = None
 
     def changed(self, now_s: float) -> list[Charge]:
         """Return the charges that are others than told before. Before noon what was used today counts a little less."""
-        self._turn(now_s)
+        self._advance_day(now_s)
         morning_s = (self._day + 0.5) * DAY_S - self._begin_unix_s - now_s
-        owners: Iterable[Owner] = self._today if morning_s > 0 or self._told_in_morning else self._changed
-        self._told_in_morning = morning_s > 0
-        weight = self._left(max(0.0, morning_s))
-        told = [
+        owners: Iterable[Owner] = self._today if morning_s > 0 or self._reported_before_noon else self._changed
+        self._reported_before_noon = morning_s > 0
+        weight = self._decay_factor(max(0.0, morning_s))
+        charges = [
             (*each, self._earlier.get(each, 0.0) + self._today.get(each, 0.0) * weight)
             for each in dict.fromkeys((*owners, *self._changed))
         ]
         self._changed.clear()
-        return told
+        return charges
 
-    def _turn(self, now_s: float) -> None:
+    def _advance_day(self, now_s: float) -> None:
         """On another day, add the last one to the earlier ones, all as they are worth at its noon."""
         day = int((self._begin_unix_s + now_s) // DAY_S)
         if day == self._day:
             return
-        left = self._left((day - self._day) * DAY_S)
+        decay = self._decay_factor((day - self._day) * DAY_S)
         for owner, core_s in self._today.items():
             self._earlier[owner] = self._earlier.get(owner, 0.0) + core_s
-        self._earlier = {owner: core_s * left for owner, core_s in self._earlier.items()}
+        self._earlier = {owner: core_s * decay for owner, core_s in self._earlier.items()}
         self._changed = dict.fromkeys(self._earlier)
         self._today, self._day = {}, day
 
-    def _left(self, age_s: float) -> float:
+    def _decay_factor(self, age_s: float) -> float:
         return float(0.5 ** (age_s / self._half_life_s))

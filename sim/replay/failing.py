@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 
 from sim.errors import BadValue
 from sim.replay.backfill import PLANNERS, Planner
-from sim.replay.jobs import WATCH_EVERY_EVENTS, Ran, Schedule, Watch, check_workload
+from sim.replay.jobs import WATCH_EVERY_EVENTS, RunInterval, Schedule, Watch, check_workload
 from sim.replay.outages import Outage
 from sim.replay.workload import Workload
 
@@ -33,7 +33,7 @@ class _Start(NamedTuple):
     number: int
     start_s: float
     planned_end_s: float
-    places: list[int]
+    nodes: list[int]
 
 
 def replay_failing(
@@ -79,7 +79,7 @@ class _Run:
         heapify(self._changes)
         self._submitted = self._started = 0
         self.starts: list[float | None] = [None] * len(workload)
-        self.ran: list[Ran] = []
+        self.ran: list[RunInterval] = []
         self.now_s = 0.0
         self.events = self.failures = 0
 
@@ -99,9 +99,9 @@ class _Run:
             elif end_at_s == at_s:
                 self._end()
             elif self._planner.wake_s == at_s:
-                self._begin(self._planner.woken(at_s))
+                self._start_jobs(self._planner.woken(at_s))
             else:
-                self._change()
+                self._apply_outage_change()
             self.events += 1
             if self.events % WATCH_EVERY_EVENTS == 0 and not watch(self._submitted, at_s):
                 return False
@@ -113,30 +113,30 @@ class _Run:
         job, self._submitted = self._submitted, self._submitted + 1
         self._waiting[job] = None
         if self._work.needs[job] <= self._nodes.up:
-            self._begin(self._planner.submitted(self.now_s, job, self._work.needs[job], self._planned_s[job]))
+            self._start_jobs(self._planner.submitted(self.now_s, job, self._work.needs[job], self._planned_s[job]))
 
-    def _begin(self, started: Sequence[int]) -> None:
+    def _start_jobs(self, started: Sequence[int]) -> None:
         for job in started:
             while self._nodes.free < self._work.needs[job]:
-                self._clear_next()
+                self._vacate_next()
             del self._waiting[job]
             self._started += 1
-            places = self._nodes.take(self._work.needs[job])
-            self._running[job] = _Start(job, self._started, self.now_s, self.now_s + self._planned_s[job], places)
+            nodes = self._nodes.take(self._work.needs[job])
+            self._running[job] = _Start(job, self._started, self.now_s, self.now_s + self._planned_s[job], nodes)
             self.starts[job] = self.now_s
             heappush(self._ends, (self.now_s + self._work.run_s[job], self._started, job))
 
     def _next_end_s(self) -> float:
         if self._due:
             return self.now_s
-        while self._ends and not self._is_on(*self._ends[0][1:]):
+        while self._ends and not self._is_current_run(*self._ends[0][1:]):
             heappop(self._ends)
         return self._ends[0][0] if self._ends else inf
 
-    def _is_on(self, number: int, job: int) -> bool:
+    def _is_current_run(self, number: int, job: int) -> bool:
         return job in self._running and self._running[job].number == number
 
-    def _clear_next(self) -> None:
+    def _vacate_next(self) -> None:
         """Planners give away what is due to come free at this moment, before they hear that it has."""
         assert self._next_end_s() == self.now_s or self._due, "a planner assigned processors that are in use"
         job = heappop(self._ends)[2]
@@ -150,29 +150,29 @@ class _Run:
             job = heappop(self._ends)[2]
             self._vacate(job)
         del self._running[job]
-        self._begin(self._planner.ended(self.now_s, job))
+        self._start_jobs(self._planner.ended(self.now_s, job))
 
     def _vacate(self, job: int) -> None:
         start = self._running[job]
-        self.ran.extend(Ran(start.start_s, self.now_s, place) for place in start.places)
-        self._nodes.give(start.places)
+        self.ran.extend(RunInterval(start.start_s, self.now_s, node) for node in start.nodes)
+        self._nodes.release(start.nodes)
 
     # --- nodes
 
-    def _change(self) -> None:
+    def _apply_outage_change(self) -> None:
         """A node fails, or one is repaired."""
         _, sign, node = heappop(self._changes)
         if sign > 0:
             self.failures += 1
-            victim = next((each.job for each in self._running.values() if node in each.places), None)
+            victim = next((each.job for each in self._running.values() if node in each.nodes), None)
             if victim is not None:
                 self._vacate(victim)
                 del self._running[victim]
                 self._waiting[victim], self.starts[victim] = None, None
         if self._nodes.change(node, sign):
-            self._plan_anew()
+            self._rebuild_planner()
 
-    def _plan_anew(self) -> None:
+    def _rebuild_planner(self) -> None:
         """Tell a new planner of all that runs, then of all that waits and could ever start; then let it choose."""
         now_s, up, needs = self.now_s, self._nodes.up, self._work.needs
         self._planner = planner = PLANNERS[self._policy](max(1, up))
@@ -185,7 +185,7 @@ class _Run:
             if needs[job] <= up:
                 planner.submitted(now_s, job, needs[job], self._planned_s[job])
         if free:
-            self._begin(planner.ended(now_s, BLOCKER))
+            self._start_jobs(planner.ended(now_s, BLOCKER))
 
 
 class _Nodes:
@@ -206,7 +206,7 @@ class _Nodes:
         del self._free[:need]
         return taken
 
-    def give(self, nodes: Iterable[int]) -> None:
+    def release(self, nodes: Iterable[int]) -> None:
         self._free.update(nodes)
 
     def change(self, node: int, sign: int) -> bool:

@@ -16,18 +16,18 @@ from sim.replay.free_index import FreeIndex
 from sim.replay.nodes import Demand, Node, NodeSpec
 from sim.replay.policies import Policy, make_policy
 
-CHANGES_KEPT = 100_000
+CHANGE_LOG_MAX = 100_000
 
-Place = tuple[int, list[int]]
+Placement = tuple[int, list[int]]
 
 
 class Fleet(Protocol):
     """Nodes by number; a place is a node and the devices taken there."""
 
-    def place(self, demand: Demand) -> Place | None:
+    def place(self, demand: Demand) -> Placement | None:
         """Take a demand where the policy says; None when it fits nowhere."""
 
-    def leave(self, demand: Demand, place: Place) -> None:
+    def release(self, demand: Demand, place: Placement) -> None:
         """Give back what was placed."""
 
     def close(self, number: int) -> None:
@@ -36,7 +36,7 @@ class Fleet(Protocol):
     def open(self, number: int) -> None:
         """It is up again, and empty."""
 
-    def offer(self, number: int, cpu_milli: int, memory_mib: int) -> None:
+    def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         """A node has so much free from now on, whatever was placed there."""
 
     def nodes(self) -> list[Node]:
@@ -45,14 +45,14 @@ class Fleet(Protocol):
 
 def make_fleet(specs: Sequence[NodeSpec], demands: list[Demand], policy: str, seed: int) -> Fleet:
     """Return a fleet of empty nodes; raises BadValue for an unknown policy."""
-    whole = [Node(spec) for spec in specs]
-    chosen = make_policy(policy, whole, demands)
+    nodes = [Node(spec) for spec in specs]
+    chosen = make_policy(policy, nodes, demands)
     if policy in ("best-fit", "spread") and not any(spec.gpus for spec in specs):
-        return Indexed(specs, policy)
-    return Scored(whole, chosen, random.Random(f"ties {seed}"))
+        return IndexedFleet(specs, policy)
+    return ScoredFleet(nodes, chosen, random.Random(f"ties {seed}"))
 
 
-class Scored:
+class ScoredFleet:
     """Any policy, any resources: scores by distinct demand, brought up to date from a list of changed nodes."""
 
     def __init__(self, nodes: list[Node], policy: Policy, ties: random.Random) -> None:
@@ -65,56 +65,56 @@ class Scored:
     def nodes(self) -> list[Node]:
         return self._nodes
 
-    def place(self, demand: Demand) -> Place | None:
+    def place(self, demand: Demand) -> Placement | None:
         scores = self._scores_of(demand)
         best = max(scores, default=-inf)
         if best == -inf:
             return None
-        if self._policy.drawn:
+        if self._policy.random_ties:
             number = self._ties.choice([number for number, score in enumerate(scores) if score == best])
         else:
             number = scores.index(best)
         devices = self._policy.devices(self._nodes[number], demand)
         self._nodes[number].take(demand, devices)
-        self._note(number)
+        self._mark_changed(number)
         return number, devices
 
-    def leave(self, demand: Demand, place: Place) -> None:
+    def release(self, demand: Demand, place: Placement) -> None:
         number, devices = place
-        self._nodes[number].give_back(demand, devices)
-        self._note(number)
+        self._nodes[number].release(demand, devices)
+        self._mark_changed(number)
 
     def close(self, number: int) -> None:
-        self._nodes[number].take(self._whole(number), ())
-        self._note(number)
+        self._nodes[number].take(self._blocking_demand(number), ())
+        self._mark_changed(number)
 
     def open(self, number: int) -> None:
-        self._nodes[number].give_back(self._whole(number), ())
-        self._note(number)
+        self._nodes[number].release(self._blocking_demand(number), ())
+        self._mark_changed(number)
 
-    def offer(self, number: int, cpu_milli: int, memory_mib: int) -> None:
+    def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         self._nodes[number].cpu_milli, self._nodes[number].memory_mib = cpu_milli, memory_mib
-        self._note(number)
+        self._mark_changed(number)
 
-    def _whole(self, number: int) -> Demand:
+    def _blocking_demand(self, number: int) -> Demand:
         # One more than it has, so that not even a task that asks for nothing fits.
         spec = self._nodes[number].spec
         return Demand(spec.cpu_milli + 1, spec.memory_mib + 1)
 
-    def _note(self, number: int) -> None:
+    def _mark_changed(self, number: int) -> None:
         self._changed.append(number)
-        if len(self._changed) > CHANGES_KEPT:
+        if len(self._changed) > CHANGE_LOG_MAX:
             # Scores not asked for in so long are cheaper to work out anew.
             self._changed.clear()
             self._scores.clear()
 
     def _scores_of(self, demand: Demand) -> list[float]:
-        known = self._scores.get(demand)
-        if known is None:
+        cached = self._scores.get(demand)
+        if cached is None:
             scores = [self._score(node, demand) for node in self._nodes]
             self._scores[demand] = (scores, [len(self._changed)])
             return scores
-        scores, seen = known
+        scores, seen = cached
         for number in set(self._changed[seen[0] :]):
             scores[number] = self._score(self._nodes[number], demand)
         seen[0] = len(self._changed)
@@ -124,7 +124,7 @@ class Scored:
         return self._policy.score(node, demand) if node.fits(demand) else -inf
 
 
-class Indexed:
+class IndexedFleet:
     """CPU and memory only; the mean share of a node's own CPU and memory left over decides, as with the agents."""
 
     def __init__(self, specs: Sequence[NodeSpec], policy: str) -> None:
@@ -141,21 +141,21 @@ class Indexed:
             node.cpu_milli, node.memory_mib = min(cpu, node.spec.cpu_milli), min(memory, node.spec.memory_mib)
         return nodes
 
-    def place(self, demand: Demand) -> Place | None:
+    def place(self, demand: Demand) -> Placement | None:
         slot = self._find(demand.cpu_milli, demand.memory_mib) if not demand.gpus else None
         if slot is None:
             return None
         self._index.change(slot.node, -demand.cpu_milli, -demand.memory_mib)
         return slot.node, []
 
-    def leave(self, demand: Demand, place: Place) -> None:
+    def release(self, demand: Demand, place: Placement) -> None:
         self._index.change(place[0], demand.cpu_milli, demand.memory_mib)
 
     def close(self, number: int) -> None:
         cpu, memory = self._index.free(number)
         self._index.change(number, -cpu, -memory)
 
-    def offer(self, number: int, cpu_milli: int, memory_mib: int) -> None:
+    def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         cpu, memory = self._index.free(number)
         self._index.change(number, cpu_milli - cpu, memory_mib - memory)
 

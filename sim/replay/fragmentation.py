@@ -19,7 +19,7 @@ WHOLE_MILLI = 1000
 DEVICES_MAX = 64
 
 
-class Kind(NamedTuple):
+class TaskKind(NamedTuple):
     """A kind of task in the mix: how common it is, and what it asks for. `gpus` devices of `gpu_milli` each."""
 
     weight: float
@@ -31,7 +31,7 @@ class Kind(NamedTuple):
 class Fragmentation:
     """F for one mix. Tables over (what CPU allows, device size), so that a question costs one step a device."""
 
-    def __init__(self, mix: Iterable[Kind]) -> None:
+    def __init__(self, mix: Iterable[TaskKind]) -> None:
         kinds = list(mix)
         total = sum(kind.weight for kind in kinds) or 1.0
         self._levels = sorted({kind.cpu_milli for kind in kinds})
@@ -53,11 +53,11 @@ class Fragmentation:
         one = self._one[level]
         largest = one[max(devices, default=0)]
         several = self._many[level][devices.count(WHOLE_MILLI)]
-        nobody = 1.0 - largest - several
+        unusable_share = 1.0 - largest - several
         total = 0.0
         for free in devices:
             if free == WHOLE_MILLI:
-                total += free * nobody
+                total += free * unusable_share
             elif free:
-                total += free * (nobody + largest - one[free] + several)
+                total += free * (unusable_share + largest - one[free] + several)
         return total

@@ -18,10 +18,10 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from typing import NamedTuple
 
-from scheduler.placement.bucket_index import LEAST, bucket_of
+from scheduler.placement.bucket_index import BUCKET_MINIMUMS, bucket_of
 
 
-class Found(NamedTuple):
+class NodeFit(NamedTuple):
     """A node, and what it would have left: `left / whole` is its share over both dimensions."""
 
     node: int
@@ -44,16 +44,16 @@ class _Group:
         self.filled = 0
 
     def put(self, node: int, cpu: int, memory: int) -> None:
-        place = bucket_of(cpu)
-        insort(self.buckets[place], (cpu * self.memory + memory * self.cpu, node))
-        self.filled |= 1 << place
+        bucket_index = bucket_of(cpu)
+        insort(self.buckets[bucket_index], (cpu * self.memory + memory * self.cpu, node))
+        self.filled |= 1 << bucket_index
 
     def take(self, node: int, cpu: int, memory: int) -> None:
-        place = bucket_of(cpu)
-        bucket = self.buckets[place]
+        bucket_index = bucket_of(cpu)
+        bucket = self.buckets[bucket_index]
         del bucket[bisect_left(bucket, (cpu * self.memory + memory * self.cpu, node))]
         if not bucket:
-            self.filled &= ~(1 << place)
+            self.filled &= ~(1 << bucket_index)
 
 
 NOTHING = (1 << 128, -1)
@@ -86,29 +86,29 @@ class FreeIndex:
         self._free[node] = (new_cpu, new_memory)
         group.put(node, new_cpu, new_memory)
 
-    def best_fit(self, cpu: int, memory: int) -> Found | None:
+    def best_fit(self, cpu: int, memory: int) -> NodeFit | None:
         """Return the node with the least left over, None when the request fits nowhere."""
-        best: Found | None = None
+        best: NodeFit | None = None
         for group in self._groups.values():
             slot = self._tightest(group, cpu, memory)
-            if slot and (best is None or _order(slot, best) < 0):
+            if slot and (best is None or _compare(slot, best) < 0):
                 best = slot
         return best
 
-    def spread(self, cpu: int, memory: int) -> Found | None:
+    def spread(self, cpu: int, memory: int) -> NodeFit | None:
         """Return the node with the most left over, None when the request fits nowhere."""
-        best: Found | None = None
+        best: NodeFit | None = None
         for group in self._groups.values():
             slot = self._emptiest(group, cpu, memory)
-            if slot and (best is None or (-_order_left(slot, best), slot.node) < (0, best.node)):
+            if slot and (best is None or (-_compare_remaining(slot, best), slot.node) < (0, best.node)):
                 best = slot
         return best
 
-    def _tightest(self, group: _Group, cpu: int, memory: int) -> Found | None:
+    def _tightest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         """Open buckets from the fullest that may fit, until none can hold anything tighter than what was found."""
         free, whole_memory = self._free, group.memory
         memory_part = memory * group.cpu
-        least = needed = cpu * whole_memory + memory_part
+        min_key = needed = cpu * whole_memory + memory_part
         first = bucket_of(cpu)
         filled = group.filled >> first
         best = NOTHING
@@ -116,13 +116,13 @@ class FreeIndex:
             offset = (filled & -filled).bit_length() - 1
             filled &= filled - 1
             if offset:
-                least = LEAST[first + offset] * whole_memory + memory_part
-                if least > best[0]:
+                min_key = BUCKET_MINIMUMS[first + offset] * whole_memory + memory_part
+                if min_key > best[0]:
                     break
             bucket = group.buckets[first + offset]
-            if bucket[-1][0] < least:
+            if bucket[-1][0] < min_key:
                 continue
-            for index in range(bisect_left(bucket, (least,)), len(bucket)):
+            for index in range(bisect_left(bucket, (min_key,)), len(bucket)):
                 entry = bucket[index]
                 if entry >= best:
                     break
@@ -130,26 +130,26 @@ class FreeIndex:
                 if free_memory >= memory and free_cpu >= cpu:
                     best = entry
                     break
-        return Found(best[1], best[0] - needed, group.cpu * whole_memory) if best is not NOTHING else None
+        return NodeFit(best[1], best[0] - needed, group.cpu * whole_memory) if best is not NOTHING else None
 
-    def _emptiest(self, group: _Group, cpu: int, memory: int) -> Found | None:
+    def _emptiest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         needed = cpu * group.memory + memory * group.cpu
         free, first = self._free, bucket_of(cpu)
         best: tuple[int, int] | None = None
-        for place in range(group.filled.bit_length() - 1, first - 1, -1):
-            for key, node in reversed(group.buckets[place]):
+        for bucket_index in range(group.filled.bit_length() - 1, first - 1, -1):
+            for key, node in reversed(group.buckets[bucket_index]):
                 if key < needed or (best is not None and key < best[0]):
                     break
                 free_cpu, free_memory = free[node]
                 if free_cpu >= cpu and free_memory >= memory and (best is None or (-key, node) < (-best[0], best[1])):
                     best = (key, node)
-        return Found(best[1], best[0] - needed, group.cpu * group.memory) if best else None
+        return NodeFit(best[1], best[0] - needed, group.cpu * group.memory) if best else None
 
 
-def _order_left(one: Found, other: Found) -> int:
+def _compare_remaining(first: NodeFit, second: NodeFit) -> int:
     """Below, at or above zero as the first has less, as much or more left."""
-    return one.left * other.whole - other.left * one.whole
+    return first.left * second.whole - second.left * first.whole
 
 
-def _order(one: Found, other: Found) -> int:
-    return _order_left(one, other) or one.node - other.node
+def _compare(first: NodeFit, second: NodeFit) -> int:
+    return _compare_remaining(first, second) or first.node - second.node

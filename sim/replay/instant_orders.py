@@ -14,13 +14,13 @@ from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.cluster_view import claim_key
 from scheduler.queue.backfill import NodeReservation
 from scheduler.queue.holds import HoldSender
-from scheduler.queue.placement_directives import Order, PlacementOrders
+from scheduler.queue.placement_directives import Directive, PlacementDirectives
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import WaitlistEntry
 from scheduler.settings.shared import Shared
 
 
-class Given(NamedTuple):
+class IssuedOrder(NamedTuple):
     """An order: a job runs on these nodes."""
 
     number: int
@@ -28,22 +28,22 @@ class Given(NamedTuple):
     nodes: tuple[str, ...]
 
 
-class OrdersAtOnce(PlacementOrders):
+class InstantOrders(PlacementDirectives):
     """Orders that are carried out as they are given; their claims stay until the job ends. While nothing runs on a node
     it is a whole one, as its reports would say."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._given: list[Given] = []
+        self._issued: list[IssuedOrder] = []
         self._running: dict[str, int] = {}
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, places: Mapping[str, int], estimate_s: float
+        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
     ) -> int:
         number = next(self.numbers)
         end_s = fx.now + estimate_s
-        self._orders[number] = Order(job, units, request, dict(places), end_s)
-        for node, tasks in places.items():
+        self._directives[number] = Directive(job, units, request, dict(placements), end_s)
+        for node, tasks in placements.items():
             self._view.claim(claim_key(0, number, node), node, request if tasks == 1 else request * tasks, end_s)
             self._running[node] = running = self._running.get(node, 0) + 1
             if running == 1:
@@ -51,16 +51,16 @@ class OrdersAtOnce(PlacementOrders):
         return number
 
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
-        self._given.append(Given(number, message.job, message.nodes))
+        self._issued.append(IssuedOrder(number, message.job, message.nodes))
 
-    def take(self) -> list[Given]:
+    def take(self) -> list[IssuedOrder]:
         """Return the new orders."""
-        given, self._given = self._given, []
-        return given
+        issued, self._issued = self._issued, []
+        return issued
 
-    def expire(self, number: int) -> Order | None:
-        order = self._orders.pop(number, None)
-        for node in order.places if order is not None else ():
+    def expire(self, number: int) -> Directive | None:
+        order = self._directives.pop(number, None)
+        for node in order.placements if order is not None else ():
             self._view.release(claim_key(0, number, node))
             self._running[node] -= 1
             if not self._running[node]:
@@ -75,13 +75,13 @@ class NoHolds(HoldSender):
         pass
 
     def update(
-        self, fx: Effects, holds: dict[str, list[NodeReservation]], owner_of: Callable[[int], tuple[str, int]]
+        self, fx: Effects, holds: dict[str, list[NodeReservation]], home_of: Callable[[int], tuple[str, int]]
     ) -> None:
         pass
 
 
-class PassAtOnce(SchedulingPass):
+class InstantPass(SchedulingPass):
     """Nobody reads the reasons."""
 
-    def _reason(self, entry: WaitlistEntry, places: dict[str, int]) -> str:
+    def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
         return ""

@@ -49,16 +49,16 @@ class JobShapes:
     def __init__(self, hosts: Sequence[Host], settings: ClusterSettings) -> None:
         self._hosts = hosts
         self._settings = settings
-        self._knows_memory = all(host.memory_mib for host in hosts)
+        self._has_memory_data = all(host.memory_mib for host in hosts)
         self._partitions = dict(settings.of_kind(Partition))
         self._default = next((name for name, each in self._partitions.items() if each.default), "")
-        self._rooms: dict[str, Counter[Resources]] = {}
+        self._capacities: dict[str, Counter[Resources]] = {}
 
     def job(self, need: int, estimate_s: float, details: Details) -> JobSpec | None:
         """Return the job as its owner would submit it; None: its partition never has room for it."""
         partition = details.partition if self._partitions else ""
-        rooms = self._rooms_of(partition or self._default)
-        nodes, share = self._share(need, details, rooms)
+        capacities = self._partition_capacities(partition or self._default)
+        nodes, share = self._share(need, details, capacities)
         if not nodes:
             return None
         account = details.account if self._settings.get(Account, details.account) else ""
@@ -74,30 +74,30 @@ class JobShapes:
 
     def _limit_s(self, partition: str, estimate_s: float) -> float:
         """A job that was ended at its partition's longest time had asked for that, and no more."""
-        most_s = self._partitions[partition].time_limit_max_s if partition in self._partitions else None
-        return most_s if most_s is not None and most_s < estimate_s <= most_s + OVERRUN_S else estimate_s
+        max_s = self._partitions[partition].time_limit_max_s if partition in self._partitions else None
+        return max_s if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S else estimate_s
 
-    def _share(self, need: int, details: Details, rooms: Counter[Resources]) -> tuple[int, Resources]:
+    def _share(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         """Return on how many nodes a job runs, and what it has on each; 0 where there are never enough."""
-        largest = max((room.cpu_milli for room in rooms), default=1) // 1000
-        for nodes in range(max(1, details.nodes, ceil(need / largest)), rooms.total() + 1):
+        largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
+        for nodes in range(max(1, details.nodes, ceil(need / largest)), capacities.total() + 1):
             cores = ceil(need / nodes)
-            memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._knows_memory else cores
+            memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
             extra = ((GPU, ceil(details.gpus / nodes)),) if details.gpus else ()
             share = Resources(cores * 1000, memory_mib * MIB, extra)
-            if sum(count for room, count in rooms.items() if fits(share, room)) >= nodes:
+            if sum(count for capacity, count in capacities.items() if fits(share, capacity)) >= nodes:
                 return nodes, share
         return 0, Resources()
 
-    def _rooms_of(self, partition: str) -> Counter[Resources]:
+    def _partition_capacities(self, partition: str) -> Counter[Resources]:
         """Return what the nodes of a partition have, and how many have it; of one that is not there, as all nodes."""
-        rooms = self._rooms.get(partition)
-        if rooms is None:
+        capacities = self._capacities.get(partition)
+        if capacities is None:
             value = self._partitions.get(partition)
             constraints = value.constraints if value is not None else ()
-            rooms = self._rooms[partition] = Counter(
+            capacities = self._capacities[partition] = Counter(
                 host.capacity
                 for host in self._hosts
                 if first_unmet(constraints, {"node": host.name, **dict(host.labels)}) is None
             )
-        return rooms
+        return capacities

@@ -26,7 +26,7 @@ AGENTS = "fofoca"
 Watch = Callable[[int, float], bool]
 
 
-class Ran(NamedTuple):
+class RunInterval(NamedTuple):
     """A processor's worth of a job ran on a node, by its number from 0."""
 
     start_s: float
@@ -48,7 +48,7 @@ class Schedule(NamedTuple):
     until_s: float
     complete: bool
     events: int
-    ran: Sequence[Ran] = ()
+    ran: Sequence[RunInterval] = ()
 
 
 def replay_jobs(
@@ -69,7 +69,7 @@ def replay_jobs(
     planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))
     now_s, events, complete = _play(workload, planner, clairvoyant, starts, watch or (lambda _done, _now: True))
     if isinstance(planner, AgentsQueue):
-        for job in planner.left():  # what they had begun was lost
+        for job in planner.waiting_jobs():  # what they had begun was lost
             starts[job] = None
         policy = planner.name
     return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events)

@@ -63,7 +63,7 @@ class Node:
         """Take a demand that fits, its share from these devices."""
         self._change(demand, devices, 1)
 
-    def give_back(self, demand: Demand, devices: Sequence[int]) -> None:
+    def release(self, demand: Demand, devices: Sequence[int]) -> None:
         self._change(demand, devices, -1)
 
     def _change(self, demand: Demand, devices: Sequence[int], sign: int) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sim.errors import BadValue
-from sim.tables import open_table, with_any_decimal
+from sim.tables import open_table, read_with_format_detection
 from sim.text_files import Findings
 
 OUTAGES_MAX = 1_000_000
@@ -52,13 +52,13 @@ def by_rate(
     return sorted(outages, key=lambda outage: (outage.down_s, outage.node))
 
 
-def of_processors(outages: Iterable[Outage], processors: Sequence[int]) -> list[Outage]:
+def to_processor_outages(outages: Iterable[Outage], processors: Sequence[int]) -> list[Outage]:
     """Return the outages of nodes with so many processors each as those of the processors, numbered through."""
     firsts = [0, *accumulate(processors)]
     return [
-        outage._replace(node=place)
+        outage._replace(node=processor)
         for outage in outages
-        for place in range(firsts[outage.node], firsts[outage.node + 1])
+        for processor in range(firsts[outage.node], firsts[outage.node + 1])
     ]
 
 
@@ -82,23 +82,23 @@ def read_outages(path: str | Path, names: Sequence[str], said: Findings | None =
 
     `said` gets what was assumed of the file.
     """
-    places = {name: number for number, name in enumerate(names)}
-    told = said or Findings(path, strict=True)
+    node_indexes = {name: number for number, name in enumerate(names)}
+    findings = said or Findings(path, strict=True)
 
     def read() -> list[Outage]:
-        with open_table(told, {name: (name,) for name in COLUMNS}) as table:
-            pick = itemgetter(*table.places.values())
-            return table.read(lambda row: _outage(pick(row), places, told), OUTAGES_MAX)
+        with open_table(findings, {name: (name,) for name in COLUMNS}) as table:
+            pick = itemgetter(*table.columns.values())
+            return table.read(lambda row: _parse_outage(pick(row), node_indexes, findings), OUTAGES_MAX)
 
-    return sorted(with_any_decimal(told, read), key=lambda outage: (outage.down_s, outage.node))
+    return sorted(read_with_format_detection(findings, read), key=lambda outage: (outage.down_s, outage.node))
 
 
-def _outage(row: tuple[str, str, str], places: dict[str, int], said: Findings) -> Outage:
+def _parse_outage(row: tuple[str, str, str], node_indexes: dict[str, int], findings: Findings) -> Outage:
     node, down, up = row
-    if node.strip() not in places:
+    if node.strip() not in node_indexes:
         raise ValueError(f"the cluster has no node {node.strip()!r}")
-    down_s = said.time_s(down)
-    up_s = said.time_s(up) if up.strip() else inf
+    down_s = findings.time_s(down)
+    up_s = findings.time_s(up) if up.strip() else inf
     if not up_s > down_s:
         raise ValueError(f"up_s ({up_s:g} s) must be later than down_s ({down_s:g} s)")
-    return Outage(places[node.strip()], down_s, up_s)
+    return Outage(node_indexes[node.strip()], down_s, up_s)

@@ -23,15 +23,15 @@ from itertools import count
 from math import inf
 from typing import NamedTuple
 
-from scheduler.overcommit.relief import Burden, choose_victim
+from scheduler.overcommit.relief import EvictionCandidate, choose_victim
 from sim.errors import BadValue
-from sim.replay.fleet import Place, make_fleet
+from sim.replay.fleet import Placement, make_fleet
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.outages import Outage
-from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, Gossip, NodePromises
+from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
 from sim.replay.recorded import Recordings
 from sim.replay.tasks import Landed, Visit, Watch
-from sim.replay.usage import Everything, Step, Usage, relatives_of
+from sim.replay.usage import FullUsage, Step, Usage, relatives_of
 
 WATCH_EVERY = 512
 RATIO_MAX = 100.0
@@ -53,7 +53,7 @@ class Ratios(NamedTuple):
         return ":".join(each if isinstance(each, str) else f"{each:g}" for each in self)
 
 
-ONCE = Ratios()
+NO_OVERCOMMIT = Ratios()
 
 
 class Point(NamedTuple):
@@ -116,7 +116,7 @@ def overcommit(
     specs: Sequence[NodeSpec],
     visits: Sequence[Visit],
     policy: str,
-    ratios: Ratios = ONCE,
+    ratios: Ratios = NO_OVERCOMMIT,
     usage: Usage | None = None,
     outages: Sequence[Outage] = (),
     notice_s: float = 30.0,
@@ -125,7 +125,7 @@ def overcommit(
     landed: bool = False,
 ) -> Result:
     """Play visits, in order of arrival; raises BadValue for an unknown policy or a ratio out of bounds."""
-    run = _Run(specs, [visit.demand for visit in visits], policy, ratios, usage or Everything(), seed)
+    run = _Run(specs, [visit.demand for visit in visits], policy, ratios, usage or FullUsage(), seed)
     run.landed = [] if landed else None
     run.begin(visits[0].arrive_s if visits else 0.0)
     complete = run.play(visits, outages, notice_s, watch or (lambda _done, _now: True))
@@ -133,11 +133,11 @@ def overcommit(
 
 
 def fill(
-    specs: Sequence[NodeSpec], source: Recordings, until_s: float, policy: str, ratios: Ratios = ONCE,
+    specs: Sequence[NodeSpec], source: Recordings, until_s: float, policy: str, ratios: Ratios = NO_OVERCOMMIT,
     usage: Usage | None = None, seed: int = 0, watch: Watch | None = None, landed: bool = False,
 ) -> Result:  # fmt: skip
     """Keep the nodes as full as they permit, from time 0 on; raises BadValue."""
-    run = _Run(specs, [source.task(number)[0] for number in range(SAMPLE)], policy, ratios, usage or Everything(), seed)
+    run = _Run(specs, [source.task(number)[0] for number in range(SAMPLE)], policy, ratios, usage or FullUsage(), seed)
     run.landed = [] if landed else None
     run.begin(0.0)
     complete = run.fill(source, until_s, watch or (lambda _done, _now: True))
@@ -156,7 +156,6 @@ class _Task:
     """A task that is placed: where, what it uses now, and how that goes on."""
 
     __slots__ = (
-        "away_since_s",
         "begun_s",
         "cpu",
         "demand",
@@ -165,15 +164,16 @@ class _Task:
         "memory",
         "next",
         "number",
-        "place",
+        "placement",
         "starts",
         "steps",
+        "stopped_s",
     )
 
     def __init__(self, number: int, demand: Demand, leave_s: float) -> None:
         self.number, self.demand, self.leave_s = number, demand, leave_s
-        self.place: Place | None = None
-        self.cpu = self.memory = self.begun_s = self.away_since_s = 0.0
+        self.placement: Placement | None = None
+        self.cpu = self.memory = self.begun_s = self.stopped_s = 0.0
         self.steps: Iterator[Step] = iter(())
         self.next: Step | None = None
         self.starts = self.kills = 0
@@ -189,7 +189,7 @@ class _Meter:
         self.areas, self.values = [0.0] * 5, [0.0] * 5
         self.now_s, self.kills = now_s, 0
 
-    def pass_to(self, now_s: float) -> None:
+    def advance_to(self, now_s: float) -> None:
         passed_s = now_s - self.now_s
         if passed_s:
             self.areas = [area + passed_s * value for area, value in zip(self.areas, self.values, strict=True)]
@@ -203,14 +203,14 @@ class _Run:
         check_ratios(ratios)
         self.specs, self.policy, self.ratios, self.usage = specs, policy, ratios, usage
         cpu, memory = (1.0 if isinstance(ratio, str) else ratio for ratio in ratios)
-        promised = [
+        permitted_specs = [
             spec._replace(cpu_milli=int(spec.cpu_milli * cpu), memory_mib=int(spec.memory_mib * memory))
             for spec in specs
         ]
-        self.fleet = make_fleet(promised, demands, policy, seed)
+        self.fleet = make_fleet(permitted_specs, demands, policy, seed)
         learns = any(isinstance(ratio, str) for ratio in ratios)
-        self.promises = [NodePromises(spec, *ratios) for spec in specs] if learns else []
-        self.gossip = Gossip(self.promises) if AUTO in ratios else None
+        self.limits = [NodeLimits(spec, *ratios) for spec in specs] if learns else []
+        self.gossip = UsageGossip(self.limits) if AUTO in ratios else None
         self.evicted = 0
         self.on_node: list[dict[int, _Task]] = [{} for _ in specs]
         self.cpu_used, self.memory_used = [0.0] * len(specs), [0.0] * len(specs)
@@ -221,8 +221,8 @@ class _Run:
         self.landed: list[Landed] | None = None
         self.ever_used: set[int] = set()
         self._waiting: dict[int, _Task] = {}
-        self._alike: dict[Demand, list[int]] = {}
-        self._room = False
+        self._waiting_by_demand: dict[Demand, list[int]] = {}
+        self._retry_scheduled = False
         self.curve: list[Point] = []
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
@@ -236,7 +236,7 @@ class _Run:
         self.began_s = self.now_s = now_s
         self.meter = _Meter(now_s)
         self.node_meters = [_Meter(now_s) for _ in self.specs]
-        if self.promises:
+        if self.limits:
             self._at(now_s + STEP_S, self._learn)
 
     def fill(self, source: Recordings, until_s: float, watch: Watch) -> bool:
@@ -246,7 +246,7 @@ class _Run:
         while self.now_s < until_s:
             lost = self.oom_kills + self.evicted
             # Whoever came for nothing comes no more just now.
-            while lost == self.oom_kills + self.evicted and self._begin(_Task(number, demand, self.now_s + life_s)):
+            while lost == self.oom_kills + self.evicted and self._try_start(_Task(number, demand, self.now_s + life_s)):
                 number += 1
                 demand, life_s = source.task(number)
             self.tasks = number
@@ -254,19 +254,19 @@ class _Run:
                 self.curve.append(self._point())
             if not watch(number, self.now_s):
                 return False
-            self._pass_to(self.now_s + STEP_S)
+            self._advance_to(self.now_s + STEP_S)
         return True
 
     def play(self, visits: Sequence[Visit], outages: Sequence[Outage], notice_s: float, watch: Watch) -> bool:
         for outage in outages:
-            self._at(outage.down_s, partial(self._down, outage, notice_s))
+            self._at(outage.down_s, partial(self._fail_node, outage, notice_s))
         last_s = visits[-1].arrive_s if visits else 0.0
         every_s = (last_s - self.began_s) / POINTS
         for number, visit in enumerate(visits):
-            self._pass_to(visit.arrive_s)
+            self._advance_to(visit.arrive_s)
             task = _Task(number, visit.demand, visit.leave_s)
             self.tasks += 1
-            if not self._begin(task):
+            if not self._try_start(task):
                 self.refused += 1
                 if self.landed is not None:
                     self.landed.append(Landed(self.now_s, task.leave_s, task.demand, ""))
@@ -276,59 +276,59 @@ class _Run:
                 return False
         return True
 
-    def _pass_to(self, now_s: float) -> None:
+    def _advance_to(self, now_s: float) -> None:
         events = self._events
         while events and events[0][0] <= now_s:
-            self.now_s, _, happen = heappop(events)
-            happen()
+            self.now_s, _, callback = heappop(events)
+            callback()
         self.now_s = now_s
 
-    def _at(self, when_s: float, happen: Callable[[], None]) -> None:
+    def _at(self, when_s: float, callback: Callable[[], None]) -> None:
         if when_s < inf:
-            heappush(self._events, (max(when_s, self.now_s), next(self._order), happen))
+            heappush(self._events, (max(when_s, self.now_s), next(self._order), callback))
 
     def _learn(self) -> None:
         """A step is over: every node learns from it what it may promise."""
         step = int(self.now_s // STEP_S)
-        for node, promises in enumerate(self.promises):
-            promises.learn(step, {task.number: (task.cpu, task.memory) for task in self.on_node[node].values()})
+        for node, limits in enumerate(self.limits):
+            limits.learn(step, {task.number: (task.cpu, task.memory) for task in self.on_node[node].values()})
         if self.gossip is not None:
-            self.gossip.tell(step)
-        for node in range(len(self.promises)):
-            self._offer(node)
-        self._tell_room()
+            self.gossip.exchange(step)
+        for node in range(len(self.limits)):
+            self._update_free_capacity(node)
+        self._schedule_retry()
         self._at(self.now_s + STEP_S, self._learn)
 
-    def _offer(self, node: int) -> None:
+    def _update_free_capacity(self, node: int) -> None:
         """Say what a node permits; while memory that it learns to promise is short, it takes nothing new."""
-        if self.promises and not self._closed[node]:
+        if self.limits and not self._closed[node]:
             short = self.ratios.memory == AUTO and self.memory_used[node] > NEARLY_FULL * self.specs[node].memory_mib
-            self.fleet.offer(node, *((0, 0) if short else self.promises[node].free()))
+            self.fleet.set_free(node, *((0, 0) if short else self.limits[node].free()))
 
     # --- a task
 
-    def _begin(self, task: _Task) -> bool:
-        place = self.fleet.place(task.demand)
-        if place is None:
+    def _try_start(self, task: _Task) -> bool:
+        placement = self.fleet.place(task.demand)
+        if placement is None:
             return False
-        task.place = place
+        task.placement = placement
         task.starts += 1
         task.begun_s = self.now_s
-        self.on_node[place[0]][task.number] = task
-        self.ever_used.add(place[0])
-        self._commit(place[0], task.demand, 1)
+        self.on_node[placement[0]][task.number] = task
+        self.ever_used.add(placement[0])
+        self._commit(placement[0], task.demand, 1)
         if self.landed is not None:
-            self._note_landed(task, self.specs[place[0]].name)
-        if self.promises:
-            self.promises[place[0]].reserve(task.number, task.demand, relatives_of(self.usage, task.number))
-            self._offer(place[0])
+            self._record_placement(task, self.specs[placement[0]].name)
+        if self.limits:
+            self.limits[placement[0]].reserve(task.number, task.demand, relatives_of(self.usage, task.number))
+            self._update_free_capacity(placement[0])
         task.steps = self.usage.of(task.number, self.now_s)
         task.next = next(task.steps)
         self._at(task.leave_s, partial(self._leave, task, task.starts))
         self._step(task, task.starts, self.now_s)
         return True
 
-    def _note_landed(self, task: _Task, node: str) -> None:
+    def _record_placement(self, task: _Task, node: str) -> None:
         """Tasks are numbered as they arrive, so that each one's line is at its number."""
         assert self.landed is not None
         if task.starts == 1:
@@ -337,35 +337,35 @@ class _Run:
             self.landed[task.number] = self.landed[task.number]._replace(node=node)
 
     def _leave(self, task: _Task, start: int) -> None:
-        if task.place is not None and task.starts == start:
-            self._take_off(task)
+        if task.placement is not None and task.starts == start:
+            self._remove_from_node(task)
 
-    def _take_off(self, task: _Task) -> None:
-        assert task.place is not None
-        node = task.place[0]
-        self._use(task, node, 0.0, 0.0)
+    def _remove_from_node(self, task: _Task) -> None:
+        assert task.placement is not None
+        node = task.placement[0]
+        self._set_usage(task, node, 0.0, 0.0)
         del self.on_node[node][task.number]
-        if self.promises:
-            self.fleet.offer(node, 0, 0)  # what is offered may be more than the fleet would have free
-        self.fleet.leave(task.demand, task.place)
+        if self.limits:
+            self.fleet.set_free(node, 0, 0)  # what is offered may be more than the fleet would have free
+        self.fleet.release(task.demand, task.placement)
         self._commit(node, task.demand, -1)
-        task.place = None
-        task.away_since_s = self.now_s
-        if self.promises:
-            self.promises[node].release(task.number, task.demand)
-            self._offer(node)
-        self._tell_room()
+        task.placement = None
+        task.stopped_s = self.now_s
+        if self.limits:
+            self.limits[node].release(task.number, task.demand)
+            self._update_free_capacity(node)
+        self._schedule_retry()
 
-    def _again(self, task: _Task) -> None:
+    def _restart(self, task: _Task) -> None:
         """Start again what was killed or lost, unless it would have left by now; without room, it waits."""
         if self.now_s >= task.leave_s:
-            self.away_s += task.leave_s - task.away_since_s
-        elif self._begin(task):
+            self.away_s += task.leave_s - task.stopped_s
+        elif self._try_start(task):
             self.restarted += 1
-            self.away_s += self.now_s - task.away_since_s
+            self.away_s += self.now_s - task.stopped_s
         else:
             self._waiting[task.number] = task
-            heappush(self._alike.setdefault(task.demand, []), task.number)
+            heappush(self._waiting_by_demand.setdefault(task.demand, []), task.number)
             self._at(task.leave_s, partial(self._give_up, task.number))
 
     def _give_up(self, number: int) -> None:
@@ -373,52 +373,52 @@ class _Run:
         task = self._waiting.pop(number, None)
         if task is not None:
             self.refused += 1
-            self.away_s += self.now_s - task.away_since_s
+            self.away_s += self.now_s - task.stopped_s
 
-    def _tell_room(self) -> None:
+    def _schedule_retry(self) -> None:
         """There may be room again for those that wait, once all that happens now has happened."""
-        if self._waiting and not self._room:
-            self._room = True
-            self._at(self.now_s, self._take_in)
+        if self._waiting and not self._retry_scheduled:
+            self._retry_scheduled = True
+            self._at(self.now_s, self._retry_waiting)
 
-    def _take_in(self) -> None:
+    def _retry_waiting(self) -> None:
         """Start what waits and fits, in the order of arrival; of those that ask for the same, one tells for all."""
-        self._room = False
-        firsts = [(numbers[0], demand) for demand, numbers in self._alike.items()]
+        self._retry_scheduled = False
+        firsts = [(numbers[0], demand) for demand, numbers in self._waiting_by_demand.items()]
         heapify(firsts)
         while firsts:
             number, demand = heappop(firsts)
             task = self._waiting.get(number)
             if task is not None:
-                if not self._begin(task):
+                if not self._try_start(task):
                     continue
                 del self._waiting[number]
                 self.restarted += 1
-                self.away_s += self.now_s - task.away_since_s
-            numbers = self._alike[demand]
+                self.away_s += self.now_s - task.stopped_s
+            numbers = self._waiting_by_demand[demand]
             heappop(numbers)
             if numbers:
                 heappush(firsts, (numbers[0], demand))
             else:
-                del self._alike[demand]
+                del self._waiting_by_demand[demand]
 
     def _step(self, task: _Task, start: int, begun_s: float) -> None:
         """Use what the task's series says from now on."""
-        if task.place is None or task.starts != start or task.next is None:
+        if task.placement is None or task.starts != start or task.next is None:
             return
         step, task.next = task.next, next(task.steps, None)
-        node = task.place[0]
-        self._use(task, node, step.cpu * task.demand.cpu_milli, step.memory * task.demand.memory_mib)
+        node = task.placement[0]
+        self._set_usage(task, node, step.cpu * task.demand.cpu_milli, step.memory * task.demand.memory_mib)
         if task.next is not None:
             self._at(begun_s + task.next.age_s, partial(self._step, task, start, begun_s))
-        self._relieve(node)
+        self._relieve_memory_pressure(node)
 
-    def _use(self, task: _Task, node: int, cpu: float, memory: float) -> None:
+    def _set_usage(self, task: _Task, node: int, cpu: float, memory: float) -> None:
         self.cpu_used[node] += cpu - task.cpu
         self.memory_used[node] += memory - task.memory
         meter, whole = self.node_meters[node], self.meter
-        meter.pass_to(self.now_s)
-        whole.pass_to(self.now_s)
+        meter.advance_to(self.now_s)
+        whole.advance_to(self.now_s)
         whole.values[1] += cpu - task.cpu
         whole.values[3] += memory - task.memory
         task.cpu, task.memory = cpu, memory
@@ -429,7 +429,7 @@ class _Run:
         whole.values[4] += short - self.short[node]
         self.short[node] = short
 
-    def _relieve(self, node: int) -> None:
+    def _relieve_memory_pressure(self, node: int) -> None:
         """The kernel kills until the node's memory is enough; one that learns has somebody leave before."""
         if self.ratios.memory == AUTO:
             self._evict(node)
@@ -440,62 +440,64 @@ class _Run:
             )
             self.oom_kills += 1
             self.node_meters[node].kills += 1
-            self._take_off(victim)
+            self._remove_from_node(victim)
             victim.kills += 1
             pause_s = RESTART_S * 2.0 ** min(victim.kills - 1, RESTART_DOUBLINGS_MAX)
-            self._at(self.now_s + pause_s, partial(self._again, victim))
+            self._at(self.now_s + pause_s, partial(self._restart, victim))
 
     def _evict(self, node: int) -> None:
-        has = self.specs[node].memory_mib
-        while NEARLY_FULL * has < self.memory_used[node] <= has and self.on_node[node]:
+        capacity_mib = self.specs[node].memory_mib
+        while NEARLY_FULL * capacity_mib < self.memory_used[node] <= capacity_mib and self.on_node[node]:
             burdens = (
-                Burden(task.number, task.memory - task.demand.memory_mib, 0, (self.now_s - task.begun_s) * task.cpu)
+                EvictionCandidate(
+                    task.number, task.memory - task.demand.memory_mib, 0, (self.now_s - task.begun_s) * task.cpu
+                )
                 for task in self.on_node[node].values()
             )
             chosen = choose_victim(burdens)
             assert chosen is not None, "the node has tasks, and all of them are evictable"
             victim = self.on_node[node][chosen.key]  # type: ignore[index]
             self.evicted += 1
-            self._take_off(victim)
-            self._at(self.now_s + RESTART_S, partial(self._again, victim))
+            self._remove_from_node(victim)
+            self._at(self.now_s + RESTART_S, partial(self._restart, victim))
 
     def _commit(self, node: int, demand: Demand, sign: int) -> None:
         for meter in (self.node_meters[node], self.meter):
-            meter.pass_to(self.now_s)
+            meter.advance_to(self.now_s)
             meter.values[0] += sign * demand.cpu_milli
             meter.values[2] += sign * demand.memory_mib
         self.memory_peak = max(self.memory_peak, self.meter.values[2])
 
     # --- a node
 
-    def _down(self, outage: Outage, notice_s: float) -> None:
+    def _fail_node(self, outage: Outage, notice_s: float) -> None:
         self.outages += 1
-        gone = list(self.on_node[outage.node].values())
-        self.lost += len(gone)
-        for task in gone:
-            self._take_off(task)
-            self._at(self.now_s + notice_s, partial(self._again, task))
+        lost_tasks = list(self.on_node[outage.node].values())
+        self.lost += len(lost_tasks)
+        for task in lost_tasks:
+            self._remove_from_node(task)
+            self._at(self.now_s + notice_s, partial(self._restart, task))
         self._closed[outage.node] += 1
         if self._closed[outage.node] == 1:
             self.fleet.close(outage.node)
-        self._at(outage.up_s, partial(self._up, outage.node))
+        self._at(outage.up_s, partial(self._recover_node, outage.node))
 
-    def _up(self, node: int) -> None:
+    def _recover_node(self, node: int) -> None:
         self._closed[node] -= 1
         if not self._closed[node]:
             self.fleet.open(node)
-            self._offer(node)
-            self._tell_room()
+            self._update_free_capacity(node)
+            self._schedule_retry()
 
     # --- what came of it
 
     def _point(self) -> Point:
-        promised, used, memory_promised, memory_used, short = self.meter.values
+        committed, used, memory_committed, memory_used, short = self.meter.values
         cpu, memory = self._cpu, self._memory
-        return Point(self.now_s, promised / cpu, (used - short) / cpu, memory_promised / memory, memory_used / memory)
+        return Point(self.now_s, committed / cpu, (used - short) / cpu, memory_committed / memory, memory_used / memory)
 
     def result(self, complete: bool) -> Result:
-        self.meter.pass_to(self.now_s)
+        self.meter.advance_to(self.now_s)
         span_s = self.now_s - self.began_s
         means = [area / span_s if span_s else 0.0 for area in self.meter.areas]
         nodes = [self._node_use(number, span_s) for number in range(len(self.specs))]
@@ -521,13 +523,13 @@ class _Run:
             cpu_over=sum(node.cpu_over for node in nodes) / (len(nodes) or 1),
             evicted=self.evicted,
             waiting=len(self._waiting),
-            away_s=self.away_s + sum(self.now_s - task.away_since_s for task in self._waiting.values()),
+            away_s=self.away_s + sum(self.now_s - task.stopped_s for task in self._waiting.values()),
             landed=self.landed or (),
         )
 
     def _node_use(self, number: int, span_s: float) -> NodeUse:
         spec, meter = self.specs[number], self.node_meters[number]
-        meter.pass_to(self.now_s)
+        meter.advance_to(self.now_s)
         wholes = (spec.cpu_milli, spec.cpu_milli, spec.memory_mib, spec.memory_mib, 1)
         shares = [
             area / span_s / whole if span_s and whole else 0.0 for area, whole in zip(meter.areas, wholes, strict=True)

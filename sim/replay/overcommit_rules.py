@@ -16,16 +16,16 @@ from typing import NamedTuple, Protocol
 
 from scheduler.model.resources import Resources
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
-from scheduler.overcommit.history import Elsewhere, decode_digest, encode_digest
-from scheduler.overcommit.node import Claim, NodeOvercommit, Permission, Use
+from scheduler.overcommit.history import PeerProfiles, decode_digest, encode_digest
+from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy, Use
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
 from sim.replay.nodes import Demand, NodeSpec
 
 STEP_S = 300.0
-RECENT = 24
+HISTORY_STEPS = 24
 """Two hours."""
-YOUNG = 6
+HISTORY_STEPS_MIN = 6
 MIB = 1 << 20
 AUTO = "auto"
 MEMORY_PERMILLE_MAX = 10_000
@@ -65,16 +65,16 @@ class Percentile:
     base = 0.0
 
     def __init__(self, percent: float) -> None:
-        self._percent, self._recent, self._known = percent, _Recent(), dict[int, float]()
+        self._percent, self._recent, self._predictions = percent, _UsageHistory(), dict[int, float]()
 
     def learn(self, used: Mapping[int, float]) -> None:
-        old = self._recent.take(used)
-        self._known = {
+        old = self._recent.record(used)
+        self._predictions = {
             task: sorted(last)[min(len(last) - 1, int(self._percent * len(last) / 100))] for task, last in old.items()
         }
 
     def share(self, task: int, request: float) -> float:
-        return self._known.get(task, request)
+        return self._predictions.get(task, request)
 
 
 class Sigmas:
@@ -82,10 +82,10 @@ class Sigmas:
 
     def __init__(self, count: float) -> None:
         self.base = 0.0
-        self._count, self._recent, self._old = count, _Recent(), set[int]()
+        self._count, self._recent, self._old = count, _UsageHistory(), set[int]()
 
     def learn(self, used: Mapping[int, float]) -> None:
-        old = self._recent.take(used)
+        old = self._recent.record(used)
         self._old, self.base = set(old), 0.0
         if old:
             common = min(map(len, old.values()))
@@ -97,16 +97,16 @@ class Sigmas:
         return 0.0 if task in self._old else request
 
 
-class _Recent:
+class _UsageHistory:
     def __init__(self) -> None:
         self._used: dict[int, deque[float]] = {}
 
-    def take(self, used: Mapping[int, float]) -> dict[int, deque[float]]:
+    def record(self, used: Mapping[int, float]) -> dict[int, deque[float]]:
         """Add a step; return the tasks that are old enough to be judged."""
-        self._used = {task: self._used.get(task) or deque(maxlen=RECENT) for task in used}
+        self._used = {task: self._used.get(task) or deque(maxlen=HISTORY_STEPS) for task in used}
         for task, amount in used.items():
             self._used[task].append(amount)
-        return {task: last for task, last in self._used.items() if len(last) >= YOUNG}
+        return {task: last for task, last in self._used.items() if len(last) >= HISTORY_STEPS_MIN}
 
 
 def make_rules(text: str) -> list[Rule]:
@@ -125,24 +125,24 @@ class Tally:
 
     def __init__(self, rules: list[Rule]) -> None:
         self._rules = rules
-        self._asked: dict[int, float] = {}
+        self._requests: dict[int, float] = {}
         self._shares: dict[int, list[float]] = {}
         self._sums = [0.0] * len(rules)
 
     def add(self, task: int, request: float) -> None:
-        self._asked[task] = request
+        self._requests[task] = request
         self._shares[task] = [rule.share(task, request) for rule in self._rules]
         self._sums = [one + other for one, other in zip(self._sums, self._shares[task], strict=True)]
 
     def drop(self, task: int) -> None:
-        del self._asked[task]
+        del self._requests[task]
         self._sums = [one - other for one, other in zip(self._sums, self._shares.pop(task), strict=True)]
 
     def learn(self, used: Mapping[int, float]) -> None:
         for rule in self._rules:
             rule.learn(used)
-        asked, self._asked, self._shares, self._sums = self._asked, {}, {}, [0.0] * len(self._rules)
-        for task, request in asked.items():
+        requests, self._requests, self._shares, self._sums = self._requests, {}, {}, [0.0] * len(self._rules)
+        for task, request in requests.items():
             self.add(task, request)
 
     @property
@@ -156,12 +156,12 @@ class Free(NamedTuple):
     memory_mib: int
 
 
-class NodePromises:
+class NodeLimits:
     """Of one node: the agents' own learning for what is `auto` or a ratio, a tally for each resource with a rule."""
 
     def __init__(self, spec: NodeSpec, cpu: Amount, memory: Amount) -> None:
         self._allocatable = Resources(spec.cpu_milli, spec.memory_mib * MIB)
-        permission = Permission(_permille(cpu), _permille(memory), memory_permille_max=MEMORY_PERMILLE_MAX)
+        permission = OvercommitPolicy(_permille(cpu), _permille(memory), memory_permille_max=MEMORY_PERMILLE_MAX)
         self.agent = NodeOvercommit(permission)
         self._cpu, self._memory = _tally(cpu), _tally(memory)
         self._committed = Resources()
@@ -186,9 +186,9 @@ class NodePromises:
         if self._learns:
             self.agent.learn(step, {task: Use(cpu / 1000, mib * MIB) for task, (cpu, mib) in used.items()},
                               self._allocatable)  # fmt: skip
-        for place, tally in enumerate((self._cpu, self._memory)):
+        for index, tally in enumerate((self._cpu, self._memory)):
             if tally is not None:
-                tally.learn({task: both[place] for task, both in used.items()})
+                tally.learn({task: both[index] for task, both in used.items()})
 
     def free(self) -> Free:
         free = self.agent.permitted(self._allocatable, self._committed) - self._committed
@@ -200,22 +200,25 @@ class NodePromises:
         return Free(max(0, cpu), max(0, memory))
 
 
-class Gossip:
+class UsageGossip:
     """What nodes that learn tell each other, as their agents do; all hear all, so they share what was heard."""
 
-    def __init__(self, nodes: Sequence[NodePromises]) -> None:
+    def __init__(self, nodes: Sequence[NodeLimits]) -> None:
         self._nodes = [node.agent for node in nodes]
-        self._elsewhere = Elsewhere()
+        self._elsewhere = PeerProfiles()
         for node in self._nodes[1:]:
-            node.cpu.levels.heard, node.memory.heard = self._nodes[0].cpu.levels.heard, self._nodes[0].memory.heard
+            node.cpu.levels.peer_levels, node.memory.peer_peaks = (
+                self._nodes[0].cpu.levels.peer_levels,
+                self._nodes[0].memory.peer_peaks,
+            )
 
-    def tell(self, step: int) -> None:
+    def exchange(self, step: int) -> None:
         if step % STEPS_PER_HOUR:
             return
         for digest in filter(None, map(encode_digest, self._nodes)):
-            self._elsewhere.hear(self._nodes[0], decode_digest(digest))
+            self._elsewhere.merge(self._nodes[0], decode_digest(digest))
         for node in self._nodes:
-            self._elsewhere.lend(node)
+            self._elsewhere.seed(node)
 
 
 def _permille(amount: Amount) -> int | None:

@@ -24,11 +24,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from sim.errors import BadValue
-from sim.replay.fragmentation import Fragmentation, Kind
+from sim.replay.fragmentation import Fragmentation, TaskKind
 from sim.replay.nodes import WHOLE_MILLI, Demand, Node
 
 
-class Largest:
+class LargestCapacity:
     """The largest node of a cluster in each dimension: what left-overs are measured by."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
@@ -43,8 +43,8 @@ class Policy:
     With `drawn`, equal nodes are drawn by the seed.
     """
 
-    def __init__(self, drawn: bool = False) -> None:
-        self.drawn = drawn
+    def __init__(self, random_ties: bool = False) -> None:
+        self.random_ties = random_ties
 
     def score(self, node: Node, demand: Demand) -> float:
         """Return how good this node is for a demand that fits; higher is better."""
@@ -52,11 +52,11 @@ class Policy:
 
     def devices(self, node: Node, demand: Demand) -> list[int]:
         """Return the devices to take, `demand.gpus` of them."""
-        return fullest(node, demand)
+        return fullest_devices(node, demand)
 
 
 class BestFit(Policy):
-    def __init__(self, largest: Largest) -> None:
+    def __init__(self, largest: LargestCapacity) -> None:
         super().__init__()
         self.largest = largest
 
@@ -71,7 +71,7 @@ class Spread(BestFit):
         return 1.0 - super().score(node, demand)
 
     def devices(self, node: Node, demand: Demand) -> list[int]:
-        order = sorted(range(len(node.devices)), key=lambda place: (-node.devices[place], place))
+        order = sorted(range(len(node.devices)), key=lambda index: (-node.devices[index], index))
         return order[: demand.gpus]
 
 
@@ -93,7 +93,7 @@ class Packing(BestFit):
         idle = node.devices.count(WHOLE_MILLI)
         if idle == len(node.devices):
             return max(0.0, 33 - idle) / 100
-        chosen = [node.devices[place] for place in fullest(node, demand)]
+        chosen = [node.devices[index] for index in fullest_devices(node, demand)]
         if fresh := chosen.count(WHOLE_MILLI):
             return max(34, 50 - fresh) / 100
         return max(50, 100 - sum(chosen) // 100) / 100
@@ -106,8 +106,8 @@ class Clustering(BestFit):
         """Return the quarter, and how full the node is in steps of a 25th."""
         if not demand.gpus:
             return 0.0
-        alike = demand.kind in node.kinds
-        quarter = 2 + (len(node.kinds) == 1) if alike else int(not node.kinds)
+        has_same_kind = demand.kind in node.kinds
+        quarter = 2 + (len(node.kinds) == 1) if has_same_kind else int(not node.kinds)
         used = self.largest.gpu_milli - sum(node.devices)
         return (25 * quarter + 25 * used // self.largest.gpu_milli) / 100
 
@@ -115,7 +115,7 @@ class Clustering(BestFit):
 class Gradient(BestFit):
     """Minus the growth of fragmentation in thousandths of a device, plus the best fit's [0, 1) to settle equal ones."""
 
-    def __init__(self, largest: Largest, mix: Fragmentation) -> None:
+    def __init__(self, largest: LargestCapacity, mix: Fragmentation) -> None:
         super().__init__(largest)
         self.mix = mix
 
@@ -129,33 +129,33 @@ class Gradient(BestFit):
     def _after(self, node: Node, demand: Demand) -> tuple[float, list[int]]:
         cpu_milli = node.cpu_milli - demand.cpu_milli
         if demand.gpus != 1:
-            chosen = fullest(node, demand)
+            chosen = fullest_devices(node, demand)
             devices = list(node.devices)
-            for place in chosen:
-                devices[place] -= demand.gpu_milli
+            for index in chosen:
+                devices[index] -= demand.gpu_milli
             return self.mix.measure(cpu_milli, devices), chosen
         best: tuple[float, list[int]] | None = None
         tried = set()
-        for place, free in enumerate(node.devices):
+        for index, free in enumerate(node.devices):
             if free >= demand.gpu_milli and free not in tried:
                 tried.add(free)
                 devices = list(node.devices)
-                devices[place] -= demand.gpu_milli
+                devices[index] -= demand.gpu_milli
                 unusable = self.mix.measure(cpu_milli, devices)
                 if best is None or unusable < best[0]:
-                    best = (unusable, [place])
+                    best = (unusable, [index])
         assert best is not None, "the demand must fit on the node"
         return best
 
 
-def fullest(node: Node, demand: Demand) -> list[int]:
+def fullest_devices(node: Node, demand: Demand) -> list[int]:
     """Return the devices with the least left that suffices, `demand.gpus` of them."""
     if not demand.gpus:
         return []
-    enough = [(free, place) for place, free in enumerate(node.devices) if free >= demand.gpu_milli]
+    enough = [(free, index) for index, free in enumerate(node.devices) if free >= demand.gpu_milli]
     if demand.gpus == 1:
         return [min(enough)[1]]
-    return [place for _, place in sorted(enough)[: demand.gpus]]
+    return [index for _, index in sorted(enough)[: demand.gpus]]
 
 
 def mix_of(demands: Iterable[Demand]) -> Fragmentation:
@@ -164,20 +164,20 @@ def mix_of(demands: Iterable[Demand]) -> Fragmentation:
     for each in demands:
         key = (each.cpu_milli, each.gpus, each.gpu_milli)
         counts[key] = counts.get(key, 0) + 1
-    return Fragmentation(Kind(count, *key) for key, count in counts.items())
+    return Fragmentation(TaskKind(count, *key) for key, count in counts.items())
 
 
-Maker = Callable[[list[Node], list[Demand]], Policy]
+PolicyFactory = Callable[[list[Node], list[Demand]], Policy]
 
-POLICIES: dict[str, Maker] = {
-    "best-fit": lambda nodes, demands: BestFit(Largest(nodes)),
-    "spread": lambda nodes, demands: Spread(Largest(nodes)),
-    "dot-product": lambda nodes, demands: DotProduct(Largest(nodes)),
-    "packing": lambda nodes, demands: Packing(Largest(nodes)),
-    "clustering": lambda nodes, demands: Clustering(Largest(nodes)),
-    "fragmentation": lambda nodes, demands: Gradient(Largest(nodes), mix_of(demands)),
+POLICIES: dict[str, PolicyFactory] = {
+    "best-fit": lambda nodes, demands: BestFit(LargestCapacity(nodes)),
+    "spread": lambda nodes, demands: Spread(LargestCapacity(nodes)),
+    "dot-product": lambda nodes, demands: DotProduct(LargestCapacity(nodes)),
+    "packing": lambda nodes, demands: Packing(LargestCapacity(nodes)),
+    "clustering": lambda nodes, demands: Clustering(LargestCapacity(nodes)),
+    "fragmentation": lambda nodes, demands: Gradient(LargestCapacity(nodes), mix_of(demands)),
     "first-fit": lambda nodes, demands: Policy(),
-    "random": lambda nodes, demands: Policy(drawn=True),
+    "random": lambda nodes, demands: Policy(random_ties=True),
 }
 
 

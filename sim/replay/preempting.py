@@ -13,19 +13,19 @@ from math import inf
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
-from scheduler.executor.preemption import fewest
+from scheduler.executor.preemption import minimal_subset
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_directives import PlacementOrders
+from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.settings.shared import Shared
 
 
-class Running(NamedTuple):
+class RunningJob(NamedTuple):
     """A job that runs by an order: since when, where, and what it has on each node."""
 
     order: int
@@ -43,7 +43,7 @@ class _Victim(NamedTuple):
     job: int
 
 
-class PreemptionAtOnce(PreemptionPlanner):
+class InstantPreemption(PreemptionPlanner):
     """`running` by job, and how often each was `preempted`, belong to the caller. `next_s`: when more jobs may leave,
     though nothing else happens."""
 
@@ -51,13 +51,13 @@ class PreemptionAtOnce(PreemptionPlanner):
         self,
         shared: Shared,
         plan: BackfillPlan,
-        orders: PlacementOrders,
-        running: Mapping[int, Running],
+        orders: PlacementDirectives,
+        running: Mapping[int, RunningJob],
         preempted: Mapping[int, int],
     ) -> None:
         super().__init__(shared, plan, orders)
         self._running, self._preempted = running, preempted
-        self._young: deque[float] = deque()
+        self._preemptible_at: deque[float] = deque()
         self._ready: dict[str, list[_Victim]] = {}
         self._begun: list[QueuedJob] = []
         self.next_s = inf
@@ -69,45 +69,47 @@ class PreemptionAtOnce(PreemptionPlanner):
     def started(self, now_s: float) -> None:
         """A job runs from now on."""
         if self.is_enabled:
-            self._young.append(now_s + self._settings.preemption.run_min_s)
+            self._preemptible_at.append(now_s + self._settings.preemption.run_min_s)
 
     def try_preempt(self, fx: Effects, queued: QueuedJob, count: int, due_s: float) -> bool:
         begun = super().try_preempt(fx, queued, count, due_s)
         if begun:
             self._begun.append(queued)
         elif self.is_enabled and queued.rank.order < 0:
-            while self._young and self._young[0] <= fx.now:
-                self._young.popleft()
-            self.next_s = max(self._young[0], self._found_none[1]) if self._young else inf
+            while self._preemptible_at and self._preemptible_at[0] <= fx.now:
+                self._preemptible_at.popleft()
+            self.next_s = max(self._preemptible_at[0], self._failed_search[1]) if self._preemptible_at else inf
         return begun
 
     def take_victims(self) -> Iterable[int]:
         """Return the jobs that leave for what was begun; who finds too few is forgotten, and tries again."""
-        leaving: dict[int, None] = {}
+        selected: dict[int, None] = {}
         for queued in self._begun:
             preemption = self._preemptions.get(queued.job)
-            asked = [name for name, asked in preemption.nodes.items() if asked] if preemption is not None else []
-            for name in asked:
-                victims = self._victims(name, queued.eq_class.amount, leaving)
+            requested = (
+                [name for name, requested in preemption.nodes.items() if requested] if preemption is not None else []
+            )
+            for name in requested:
+                victims = self._victims(name, queued.eq_class.amount, selected)
                 if victims is None:
                     self.forget(queued.job)
                     break
-                leaving.update(dict.fromkeys(victims))
+                selected.update(dict.fromkeys(victims))
         self._begun.clear()
-        return leaving
+        return selected
 
     # --- inside
 
-    def _victims(self, name: str, amount: Resources, leaving: Mapping[int, None]) -> list[int] | None:
+    def _victims(self, name: str, amount: Resources, selected: Mapping[int, None]) -> list[int] | None:
         node = self._view.get(name)
         assert node is not None, "the planner only chooses nodes that are in the view"
         jobs = [each.job for each in sorted(self._ready.get(name, ()))]
-        gone = [job for job in jobs if job in leaving]
+        already_selected = [job for job in jobs if job in selected]
 
         def is_enough(chosen: Sequence[int]) -> bool:
-            return fits(amount, sum((self._running[job].share for job in (*gone, *chosen)), node.free))
+            return fits(amount, sum((self._running[job].share for job in (*already_selected, *chosen)), node.free))
 
-        return fewest([job for job in jobs if job not in leaving], is_enough)
+        return minimal_subset([job for job in jobs if job not in selected], is_enough)
 
     def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
         self._ready = {}

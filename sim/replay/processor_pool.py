@@ -14,14 +14,14 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_directives import Order
+from scheduler.queue.placement_directives import Directive
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.shared import Shared
 from sim.replay.availability import Releases
-from sim.replay.instant_orders import OrdersAtOnce
+from sim.replay.instant_orders import InstantOrders
 
 
-class PoolOrders(OrdersAtOnce):
+class PoolOrders(InstantOrders):
     """`releases`: of millicores, by the estimates."""
 
     def __init__(self, shared: Shared) -> None:
@@ -29,12 +29,12 @@ class PoolOrders(OrdersAtOnce):
         self.releases = Releases()
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, places: Mapping[str, int], estimate_s: float
+        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
     ) -> int:
         self.releases.add(fx.now + estimate_s, request.cpu_milli)
-        return super().issue(fx, job, units, request, places, estimate_s)
+        return super().issue(fx, job, units, request, placements, estimate_s)
 
-    def expire(self, number: int) -> Order | None:
+    def expire(self, number: int) -> Directive | None:
         order = super().expire(number)
         if order is not None:
             self.releases.remove(order.end_s, order.request.cpu_milli)
@@ -68,13 +68,13 @@ class PoolPlan(BackfillPlan):
         """A job that runs past a reservation's time may have what is left beside it then."""
         amount = queued.eq_class.amount
         for node in self.free_nodes.values():
-            room = node.free.cpu_milli
+            available = node.free.cpu_milli
             held = 0
             for each in self.holds.get(node.name, ()):
                 if each.rank < queued.rank and each.job != queued.job:
                     held += each.amount.cpu_milli
-                    shadow_s, left = self._pool.after(node, held)
-                    room = min(room, left) if end_s > shadow_s else room
-            if amount.cpu_milli <= room and fits(amount, node.free):
+                    shadow_s, surplus = self._pool.after(node, held)
+                    available = min(available, surplus) if end_s > shadow_s else available
+            if amount.cpu_milli <= available and fits(amount, node.free):
                 return [((False, 0, 0), node, amount)]
         return []

@@ -45,8 +45,8 @@ class Recordings:
         step = int(at_s // STEP_S)
         age_s = 0.0
         while True:
-            place = step % len(machine.cpu)
-            yield Step(age_s, machine.cpu[place], machine.memory[place] if machine.memory else 1.0)
+            index = step % len(machine.cpu)
+            yield Step(age_s, machine.cpu[index], machine.memory[index] if machine.memory else 1.0)
             step += 1
             age_s = step * STEP_S - at_s
 

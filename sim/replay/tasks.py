@@ -20,8 +20,8 @@ from typing import IO, Any, NamedTuple, Self
 
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
-from sim.replay.fleet import Fleet, Place, make_fleet
-from sim.replay.fragmentation import Fragmentation, Kind
+from sim.replay.fleet import Fleet, Placement, make_fleet
+from sim.replay.fragmentation import Fragmentation, TaskKind
 from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec
 
 WATCH_EVERY = 64
@@ -46,12 +46,12 @@ class MeasuredVisit(Visit):
     used: tuple[float, float] = (1.0, 1.0)
     relatives: Relatives = ()
 
-    def knowing(self, used: tuple[float, float], relatives: Relatives = ()) -> Self:
+    def with_usage(self, used: tuple[float, float], relatives: Relatives = ()) -> Self:
         self.used, self.relatives = used, relatives
         return self
 
     def _replace(self, **changes: Any) -> Self:
-        return super()._replace(**changes).knowing(self.used, self.relatives)
+        return super()._replace(**changes).with_usage(self.used, self.relatives)
 
 
 class Allocated(NamedTuple):
@@ -109,7 +109,7 @@ def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, s
         )
     has_gpus = any(spec.gpus for spec in specs)
     wanted = _main_capacity(specs) * percent / 100
-    sizes = [_main(pod, has_gpus) for pod in pods]
+    sizes = [_main_demand(pod, has_gpus) for pod in pods]
     if not any(sizes):
         raise BadValue(
             "pods",
@@ -128,7 +128,7 @@ def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, s
         order.append(rng.randrange(len(pods)))
         total += sizes[order[-1]]
     rng.shuffle(order)
-    return [pods[place] for place in order]
+    return [pods[index] for index in order]
 
 
 def place(
@@ -153,19 +153,19 @@ def visit(
 
 
 def _play(run: _Run, visits: Sequence[Visit], watch: Watch | None, landed: bool) -> Outcome:
-    leaving: list[tuple[float, int, Demand, Place]] = []
+    leaving: list[tuple[float, int, Demand, Placement]] = []
     for arrive_s, leave_s, demand in visits:
         while leaving and leaving[0][0] <= arrive_s:
-            when_s, _, gone, where = heappop(leaving)
-            run.pass_to(when_s)
-            run.leave(gone, where)
-        run.pass_to(arrive_s)
+            when_s, _, departed, placement = heappop(leaving)
+            run.advance_to(when_s)
+            run.leave(departed, placement)
+        run.advance_to(arrive_s)
         slot = run.arrive(demand)
         if landed:
             run.tasks.append(Landed(arrive_s, leave_s, demand, run.specs[slot[0]].name if slot else ""))
         if slot is not None and leave_s < inf:
             heappush(leaving, (max(leave_s, arrive_s), run.count, demand, slot))
-        if run.due(len(visits)):
+        if run.is_sample_due(len(visits)):
             passed = arrive_s if run.timed else run.arrived / run.capacity
             run.curve.append((passed, run.held / run.capacity))
         if watch is not None and run.count % WATCH_EVERY == 0 and not watch(run.count, arrive_s):
@@ -188,9 +188,9 @@ class _Run:
         self._began_s: float | None = None
         self._now_s = self._area = 0.0
 
-    def arrive(self, demand: Demand) -> Place | None:
+    def arrive(self, demand: Demand) -> Placement | None:
         self.count += 1
-        size = _main(demand, self.has_gpus)
+        size = _main_demand(demand, self.has_gpus)
         self.arrived += size
         slot = self.fleet.place(demand)
         if slot is not None:
@@ -200,18 +200,18 @@ class _Run:
                 self.peak = self.held
         return slot
 
-    def leave(self, demand: Demand, where: Place) -> None:
-        self.fleet.leave(demand, where)
-        self.held -= _main(demand, self.has_gpus)
+    def leave(self, demand: Demand, placement: Placement) -> None:
+        self.fleet.release(demand, placement)
+        self.held -= _main_demand(demand, self.has_gpus)
 
-    def pass_to(self, now_s: float) -> None:
+    def advance_to(self, now_s: float) -> None:
         if self._began_s is None:
             self._began_s = now_s
         else:
             self._area += (now_s - self._now_s) * self.held
         self._now_s = now_s
 
-    def due(self, total: int) -> bool:
+    def is_sample_due(self, total: int) -> bool:
         return self.count % max(1, total // 100) == 0
 
     def outcome(self, total: int) -> Outcome:
@@ -234,7 +234,7 @@ class _Run:
             complete=self.count == total,
             curve=self.curve,
             fill=[(node.spec.name, _fill(node, self.has_gpus)) for node in nodes],
-            fragmented_fraction=fragmented(nodes, self._demands[: self.count]),
+            fragmented_fraction=compute_fragmentation(nodes, self._demands[: self.count]),
             tasks=self.tasks,
             mean_fill=self._mean_fill(nodes) if self.timed and self.tasks and passed_s else (),
         )
@@ -245,7 +245,7 @@ class _Run:
         by_gpu = {node.spec.name: self.has_gpus and node.spec.gpus > 0 for node in nodes}
         for arrive_s, leave_s, demand, node in self.tasks:
             if node:
-                areas[node] += _main(demand, by_gpu[node]) * (min(leave_s, self._now_s) - arrive_s)
+                areas[node] += _main_demand(demand, by_gpu[node]) * (min(leave_s, self._now_s) - arrive_s)
         passed_s = self._now_s - (self._began_s or 0.0)
         whole = {
             node.spec.name: node.spec.gpus * WHOLE_MILLI if by_gpu[node.spec.name] else node.spec.cpu_milli
@@ -254,12 +254,12 @@ class _Run:
         return [(name, areas[name] / passed_s / size if size else 0.0) for name, size in whole.items()]
 
 
-def fragmented(nodes: Sequence[Node], demands: Sequence[Demand]) -> float:
+def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> float:
     """Return the share of what is free of the main resource that a random one of these demands could not use."""
     shapes = Counter(demands).most_common(SHAPES_MAX)
     total = sum(weight for _, weight in shapes) or 1
     if any(node.spec.gpus for node in nodes):
-        kinds = [Kind(weight, shape.cpu_milli, shape.gpus, shape.gpu_milli) for shape, weight in shapes]
+        kinds = [TaskKind(weight, shape.cpu_milli, shape.gpus, shape.gpu_milli) for shape, weight in shapes]
         measure = Fragmentation(kinds).measure
         free = sum(sum(node.devices) for node in nodes)
         lost = sum(measure(node.cpu_milli, node.devices) for node in nodes)
@@ -283,7 +283,7 @@ def write_csv(out: IO[str], outcome: Outcome | Sequence[Landed]) -> None:
         writer.writerow((number, arrive_s, "" if leave_s == inf else leave_s, name, *demand[:4]))
 
 
-def _main(demand: Demand, has_gpus: bool) -> int:
+def _main_demand(demand: Demand, has_gpus: bool) -> int:
     return demand.gpus * demand.gpu_milli if has_gpus else demand.cpu_milli
 
 

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
 from sim.replay.workload import DAY_S
-from sim.tables import Row, open_table, with_any_decimal
+from sim.tables import Row, open_table, read_with_format_detection
 from sim.text_files import Findings
 
 COLUMNS = ("time_s", "cpu", "memory")
@@ -49,14 +49,14 @@ def relatives_of(usage: Usage, task: int) -> Relatives:
     return find(task)
 
 
-class Everything:
+class FullUsage:
     """Every task uses all it asked for, all the time."""
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
         yield Step(0.0, 1.0, 1.0)
 
 
-class Own:
+class TraceUsage:
     """What each task itself used on the mean, as its trace says."""
 
     def __init__(self, shares: Sequence[tuple[float, float]], relatives: Sequence[Relatives] = ()) -> None:
@@ -115,8 +115,8 @@ class Model:
         age_s = 0.0
         while True:
             day = math.sin(2 * math.pi * ((at_s + age_s) / DAY_S + phase))
-            shake = rng.lognormvariate(0.0, self.noise / 2)
-            cpu = min(SHARE_MAX, mean * (1 + self.swing * day) * shake)
+            jitter = rng.lognormvariate(0.0, self.noise / 2)
+            cpu = min(SHARE_MAX, mean * (1 + self.swing * day) * jitter)
             memory = min(SHARE_MAX, mean * (1 + self.swing * day / 4))
             yield Step(age_s, cpu, memory)
             age_s += STEP_S
@@ -138,28 +138,30 @@ def parse_model(text: str, seed: int = 0) -> Model:
 
 def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[Series, Findings]:
     """Read recorded series; raises BadTrace for a file that holds none, and with `strict` for the first bad line."""
-    said = Findings(path, strict)
-    rows = with_any_decimal(said, lambda: _read_rows(said)) or said.refuse("no usage series found")
-    scales = _scales([step for _, step in rows], said)
+    findings = Findings(path, strict)
+    rows = read_with_format_detection(findings, lambda: _read_rows(findings)) or findings.refuse(
+        "no usage series found"
+    )
+    scales = _scales([step for _, step in rows], findings)
     steps: dict[str, list[Step]] = {}
     for name, (age_s, cpu, memory) in rows:
         step = Step(age_s, cpu * scales[0], memory * scales[1])
         if max(step.cpu, step.memory) > SHARE_MAX:
-            said.leave_out(f"usage is more than {SHARE_MAX:g} times the request")
+            findings.leave_out(f"usage is more than {SHARE_MAX:g} times the request")
         else:
             steps.setdefault(name, []).append(step)
-    return Series(list(steps.values()), seed) if steps else said.refuse("no usage series found"), said
+    return Series(list(steps.values()), seed) if steps else findings.refuse("no usage series found"), findings
 
 
-def _read_rows(said: Findings) -> list[tuple[str, Step]]:
+def _read_rows(findings: Findings) -> list[tuple[str, Step]]:
     """Every good row with the name of its series; shares as the file has them."""
     ages: dict[str, float] = {}
-    share = partial(_share, said)
-    readers: dict[str, Callable[[str], float]] = {"time_s": said.time_s, "cpu": share, "memory": share}
+    share = partial(_share, findings)
+    readers: dict[str, Callable[[str], float]] = {"time_s": findings.time_s, "cpu": share, "memory": share}
 
-    def take(row: Row) -> tuple[str, Step]:
-        step = Step(*(_amount(name, readers[name], row[table.places[name]]) for name in COLUMNS))
-        series = row[table.places["series"]].strip() if table.places["series"] >= 0 else ""
+    def parse_row(row: Row) -> tuple[str, Step]:
+        step = Step(*(_amount(name, readers[name], row[table.columns[name]]) for name in COLUMNS))
+        series = row[table.columns["series"]].strip() if table.columns["series"] >= 0 else ""
         if series not in ages and step.age_s:
             raise ValueError("time_s: a series must start at 0")
         if series in ages and step.age_s <= ages[series]:
@@ -167,25 +169,27 @@ def _read_rows(said: Findings) -> list[tuple[str, Step]]:
         ages[series] = step.age_s
         return series, step
 
-    with open_table(said, {name: (name,) for name in (*COLUMNS, "series")}, ("series",)) as table:
-        return table.read(take)
+    with open_table(findings, {name: (name,) for name in (*COLUMNS, "series")}, ("series",)) as table:
+        return table.read(parse_row)
 
 
-def _scales(steps: list[Step], said: Findings) -> tuple[float, float]:
+def _scales(steps: list[Step], findings: Findings) -> tuple[float, float]:
     """Return what makes shares of CPU and memory: 1, or 0.01 where they can only be per cent."""
     columns = [step.cpu for step in steps], [step.memory for step in steps]
     if any(median(column) > high for column, high in zip(columns, PLAUSIBLE_SHARES, strict=True)):
-        said.assume("usage values are read as percentages, because tasks would otherwise use many times their requests")
+        findings.assume(
+            "usage values are read as percentages, because tasks would otherwise use many times their requests"
+        )
         return (0.01 if max(columns[0]) > 2 else 1.0), (0.01 if max(columns[1]) > 2 else 1.0)
-    most = max(map(max, columns))
-    if most > 2:
-        said.assume(f"a usage of 1 means a task's full request, and the largest value is {most:g} times that")
+    largest = max(map(max, columns))
+    if largest > 2:
+        findings.assume(f"a usage of 1 means a task's full request, and the largest value is {largest:g} times that")
     return 1.0, 1.0
 
 
-def _share(said: Findings, text: str) -> float:
+def _share(findings: Findings, text: str) -> float:
     text = text.strip()
-    return said.number(text.removesuffix("%")) * (0.01 if text.endswith("%") else 1)
+    return findings.number(text.removesuffix("%")) * (0.01 if text.endswith("%") else 1)
 
 
 def _amount(name: str, read: Callable[[str], float], text: str) -> float:

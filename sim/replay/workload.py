@@ -81,10 +81,10 @@ class Workload:
         order = sorted(range(len(times)), key=times.__getitem__)
         for column in ("ids", "submit_s", "run_s", "estimate_s", "needs", "users"):
             values = getattr(self, column)
-            setattr(self, column, [values[place] for place in order])
+            setattr(self, column, [values[index] for index in order])
 
 
-def most_at_once(ran: Iterable[tuple[float, float, int]]) -> int:
+def peak_processors(ran: Iterable[tuple[float, float, int]]) -> int:
     """Return the most processors in use at one moment, by start, end and processors of what ran."""
     changes = sorted(change for start_s, end_s, need in ran for change in ((end_s, -need), (start_s, need)))
     return max(accumulate(change for _, change in changes), default=0)
@@ -177,16 +177,16 @@ def day_weights() -> list[float]:
     the early morning and reaches past midnight; mean 1."""
     shape, scale = DAY_PEAK
     weights = [0.0] * BUCKETS_PER_DAY
-    for place in range(DAY_START, DAY_START + BUCKETS_PER_DAY):
-        weights[place % BUCKETS_PER_DAY] = (place + 0.5) ** (shape - 1) * math.exp(-(place + 0.5) / scale)
+    for index in range(DAY_START, DAY_START + BUCKETS_PER_DAY):
+        weights[index % BUCKETS_PER_DAY] = (index + 0.5) ** (shape - 1) * math.exp(-(index + 0.5) / scale)
     mean = sum(weights) / BUCKETS_PER_DAY
     return [each / mean for each in weights]
 
 
 def _estimate_s(rng: random.Random, run_s: int) -> int:
     wanted = run_s * rng.uniform(1, 5)
-    place = bisect_left(ROUND_ESTIMATES_S, wanted)
-    return ROUND_ESTIMATES_S[place] if place < len(ROUND_ESTIMATES_S) else math.ceil(wanted)
+    index = bisect_left(ROUND_ESTIMATES_S, wanted)
+    return ROUND_ESTIMATES_S[index] if index < len(ROUND_ESTIMATES_S) else math.ceil(wanted)
 
 
 # --- services
@@ -219,17 +219,17 @@ def services(
     _check("day_swing", day_swing, 0 <= day_swing <= 1, "Use a value from 0 to 1.")
     rng = random.Random(f"services {seed}")
     sums = list(accumulate(weight for _, _, weight in SHAPES))
-    peak, now, made = per_second * (1 + day_swing), 0.0, 0
-    while made < count:
+    peak, now, generated = per_second * (1 + day_swing), 0.0, 0
+    while generated < count:
         now += rng.expovariate(peak)
         rate = per_second * (1 + day_swing * math.sin(2 * math.pi * now / DAY_S))
         if rng.random() * peak > rate:
             continue
         cpu_milli, memory_mib, _ = SHAPES[bisect_left(sums, rng.random() * sums[-1])]
-        made += 1
+        generated += 1
         yield Container(now, rng.expovariate(1 / mean_stay_s), cpu_milli, memory_mib)
 
 
-def _check(name: str, value: object, good: bool, expected: str) -> None:
-    if not good:
+def _check(name: str, value: object, is_valid: bool, expected: str) -> None:
+    if not is_valid:
         raise BadValue(name, value, expected)

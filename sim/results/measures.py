@@ -130,7 +130,7 @@ def percentile(ascending: Sequence[float], percent: float) -> float:
     return ascending[max(0, ceil(len(ascending) * percent / 100) - 1)] if ascending else 0
 
 
-def as_text(seconds: float) -> str:
+def format_wait(seconds: float) -> str:
     """Write a wait as people say it."""
     for unit, factor in (("days", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * factor:
@@ -183,20 +183,20 @@ def timeline(schedule: Schedule, steps_max: int = 800) -> list[Step]:
     busy = waiting = 0
     now = first
     for time_s, need, waits in changes:
-        _spread(areas, now - first, time_s - first, width, busy, waiting)
+        _accumulate(areas, now - first, time_s - first, width, busy, waiting)
         now, busy, waiting = time_s, busy + need, waiting + waits
     return [
-        Step(first + place * width, round(used / width), round(queue / width))
-        for place, (used, queue) in enumerate(areas)
+        Step(first + index * width, round(used / width), round(queue / width))
+        for index, (used, queue) in enumerate(areas)
     ]
 
 
-def _spread(areas: list[list[float]], start: float, end: float, width: float, busy: int, waiting: int) -> None:
+def _accumulate(areas: list[list[float]], start: float, end: float, width: float, busy: int, waiting: int) -> None:
     """Add a stretch of time to the intervals it covers."""
-    place = int(start / width)
-    while start < end and place < len(areas):
-        upto = min(end, (place + 1) * width)
-        areas[place][0] += (upto - start) * busy
-        areas[place][1] += (upto - start) * waiting
+    index = int(start / width)
+    while start < end and index < len(areas):
+        upto = min(end, (index + 1) * width)
+        areas[index][0] += (upto - start) * busy
+        areas[index][1] += (upto - start) * waiting
         start = upto
-        place += 1
+        index += 1

@@ -18,8 +18,8 @@ from sim.replay.overcommit import NodeUse
 from sim.replay.overcommit import Result as Overcommitted
 from sim.replay.overcommit_rules import Amount
 from sim.replay.tasks import Outcome as Placed
-from sim.results.heat_maps import Grid, busy_nodes, busy_processors, lay_out
-from sim.results.measures import Outcome, Summary, as_text, outcomes, summarise, timeline
+from sim.results.heat_maps import Grid, assign_processors, busy_nodes, busy_processors
+from sim.results.measures import Outcome, Summary, format_wait, outcomes, summarise, timeline
 
 QUANTILES = 200
 CHART_JOBS = 150
@@ -84,7 +84,7 @@ def batch_report(
         title,
         about,
         [
-            {"kind": "answers", "pairs": answers} if answers else _how_long(names, summaries),
+            {"kind": "answers", "pairs": answers} if answers else _wait_summary(names, summaries),
             *waits,
             _table(names, summaries, ROWS),
             _plot("Utilisation", "time", "moment", "share", names, busy, top=1),
@@ -92,23 +92,24 @@ def batch_report(
             _plot("Wait time: cumulative fraction of jobs", "wait", "seconds", "share", names, waited, 1, 1),
             _plot("Bounded slowdown: cumulative fraction of jobs", "", "number", "share", names, slowdowns, 1, low=1),
             *_grids(names[:shown], schedules[:shown], ended[:shown]),
-            *(_chart(name, jobs, processors) for name, jobs in zip(names[:shown], ended, strict=False) if jobs),
+            *(_gantt_chart(name, jobs, processors) for name, jobs in zip(names[:shown], ended, strict=False) if jobs),
         ],
         notes,
         begin_unix_s,
     )
 
 
-def _how_long(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
+def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
     """Return the question that a replay answers, with what it found."""
     jobs = f"{summaries[0].jobs:,} jobs wait on {summaries[0].processors:,} processors"
-    told = [
-        f"{name}: mean wait {as_text(each.mean_wait_s)}, 95th percentile {as_text(each.p95_wait_s)}, utilisation "
+    lines = [
+        f"{name}: mean wait {format_wait(each.mean_wait_s)}, 95th percentile {format_wait(each.p95_wait_s)}, "
+        "utilisation "
         f"{each.utilisation:.0%}."
         for name, each in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
     ]
     question = f"How long do {jobs}?" if len(names) == 1 else f"Under which policy do {jobs} least?"
-    return {"kind": "answers", "pairs": [[question, "\n".join(told)]]}
+    return {"kind": "answers", "pairs": [[question, "\n".join(lines)]]}
 
 
 PLACED_ROWS: Rows = {
@@ -128,9 +129,9 @@ def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = 
     about = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
     curves = [run.curve for run in runs]
     heats = [
-        _heat(f"Mean allocation per node ({run.policy})", run.mean_fill)
+        _heat_map(f"Mean allocation per node ({run.policy})", run.mean_fill)
         if run.mean_fill
-        else _heat(f"Final allocation per node ({run.policy})", run.fill)
+        else _heat_map(f"Final allocation per node ({run.policy})", run.fill)
         for run in runs
     ]
     axis, unit = ("time", "seconds") if runs[0].timed else ("total demand, relative to capacity", "share")
@@ -176,7 +177,7 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
         curves = [[(point.time_s, getattr(point, field)) for point in run.curve] for run in runs]
         plots.append(_plot(text, "time", "seconds", "share", names, curves))
     heats = [
-        _heat(
+        _heat_map(
             f"Mean memory usage per node ({name})",
             [(_use_text(each), each.memory_used) for each in run.nodes],
         )
@@ -193,18 +194,18 @@ def _ratio_text(resource: str, ratio: Amount) -> str:
 
 def _use_text(node: NodeUse) -> str:
     killed = f"\nOOM kills: {node.oom_kills}" if node.oom_kills else ""
-    promised = f"committed: CPU {node.cpu_committed:.0%}, memory {node.memory_committed:.0%}"
-    return f"{node.name}\nused: CPU {node.cpu_used:.0%}, memory {node.memory_used:.0%}\n{promised}{killed}"
+    committed = f"committed: CPU {node.cpu_committed:.0%}, memory {node.memory_committed:.0%}"
+    return f"{node.name}\nused: CPU {node.cpu_used:.0%}, memory {node.memory_used:.0%}\n{committed}{killed}"
 
 
-def _heat(title: str, cells: Sequence[tuple[str, float]]) -> Part:
+def _heat_map(title: str, cells: Sequence[tuple[str, float]]) -> Part:
     """A cell for each node, with what is read when it is pointed at."""
     shown = [
         (text if "\n" in text else f"{text}: {share:.0%}", round(min(1.0, share), 3))
         for text, share in cells[:NODES_SHOWN]
     ]
-    left = f" Showing the first {NODES_SHOWN:,} of {len(cells):,} nodes." if len(cells) > NODES_SHOWN else ""
-    return {"kind": "heat", "title": title, "text": f"Darker cells are fuller.{left}", "cells": shown}
+    truncation_note = f" Showing the first {NODES_SHOWN:,} of {len(cells):,} nodes." if len(cells) > NODES_SHOWN else ""
+    return {"kind": "heat", "title": title, "text": f"Darker cells are fuller.{truncation_note}", "cells": shown}
 
 
 def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list[Outcome]]) -> Iterable[Part]:
@@ -257,20 +258,20 @@ def _quantiles(values: list[float]) -> list[tuple[float, float]]:
     """Return (value, share of the jobs that do not exceed it) at QUANTILES places."""
     values.sort()
     count = len(values)
-    places = sorted({(count - 1) * step // QUANTILES for step in range(QUANTILES + 1)}) if values else []
-    return [(values[place], (place + 1) / count) for place in places]
+    indexes = sorted({(count - 1) * step // QUANTILES for step in range(QUANTILES + 1)}) if values else []
+    return [(values[index], (index + 1) / count) for index in indexes]
 
 
-def _chart(name: str, jobs: list[Outcome], processors: int) -> Part:
+def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     """The hours around the longest wait: who held which processors."""
-    worst = max(range(len(jobs)), key=lambda place: jobs[place].wait_s)
+    worst = max(range(len(jobs)), key=lambda index: jobs[index].wait_s)
     near = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
     start, end = min(job.submit_s for job in near), max(job.end_s for job in near)
     shown = sorted(
         (job for job in jobs if job.start_s < end and job.end_s > start), key=lambda job: (job.start_s, job.id)
     )[: 4 * CHART_JOBS]
     end = min(end, max(job.end_s for job in shown))
-    bars = [bar for job, pieces in lay_out(shown, processors) for bar in _bars(job, pieces)]
+    bars = [bar for job, pieces in assign_processors(shown, processors) for bar in _bars(job, pieces)]
     text = "The period around the job with the longest wait."
     return {
         "kind": "gantt", "title": f"Job placement ({name})", "text": text,

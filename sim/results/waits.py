@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
-from sim.results.measures import as_text, mean, outcomes, percentile
+from sim.results.measures import format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
 
@@ -43,8 +43,8 @@ def waits_of(source: BatchTrace, schedule: Schedule) -> Groups:
 
 def waits_columns(source: BatchTrace, schedules: Sequence[Schedule]) -> dict[str, Groups]:
     """Return how long jobs waited by the trace itself, if it says so, and in each schedule."""
-    in_fact = {"in fact": _grouped(source.waits)} if source.waits else {}
-    return {**in_fact, **{each.policy: waits_of(source, each) for each in schedules}}
+    actual = {"in fact": _grouped(source.waits)} if source.waits else {}
+    return {**actual, **{each.policy: waits_of(source, each) for each in schedules}}
 
 
 def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
@@ -58,53 +58,60 @@ def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
     return {name: Waits(len(each), mean(each), percentile(sorted(each), 95)) for name, each in groups.items()}
 
 
-def tell_span(schedule: Schedule, said: Findings) -> None:
+def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
     """Say so where means over time count days on which the machine only ran empty."""
     work = schedule.workload
-    came_s = work.submit_s[-1] - work.submit_s[0]
+    submission_span_s = work.submit_s[-1] - work.submit_s[0]
     span_s = max((each.end_s for each in outcomes(schedule)), default=0.0) - work.submit_s[0]
-    if span_s - came_s > max(DAY_S, NOTABLE * span_s):
-        over = f"{as_text(span_s)}, until the last job finishes, but submissions span only {as_text(came_s)}"
-        said.assume(f"utilisation and queue length are averaged over {over}")
+    if span_s - submission_span_s > max(DAY_S, NOTABLE * span_s):
+        over = (
+            f"{format_wait(span_s)}, until the last job finishes, but submissions span only "
+            f"{format_wait(submission_span_s)}"
+        )
+        findings.assume(f"utilisation and queue length are averaged over {over}")
 
 
-def rows_of(columns: Mapping[str, Groups], played: Groups) -> list[list[Any]]:
+def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
     """Return a row for all jobs, for the largest partitions and the users with most jobs: name, jobs, mean waits."""
-    names = sorted(played, key=lambda name: -played[name].jobs)
+    names = sorted(baseline, key=lambda name: -baseline[name].jobs)
     partitions, users = ([name for name in names if name.startswith(kind)] for kind in ("partition", "user"))
     return [
-        [name, played[name].jobs, *(as_text(each[name].mean_s) if name in each else "" for each in columns.values())]
+        [
+            name,
+            baseline[name].jobs,
+            *(format_wait(each[name].mean_s) if name in each else "" for each in columns.values()),
+        ]
         for name in (ALL, *partitions[:GROUPS_SHOWN], *users[:GROUPS_SHOWN])
     ]
 
 
-def waits_table(columns: Mapping[str, Groups], played: Groups) -> dict[str, Any]:
+def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, Any]:
     """Return the same as a part of a report."""
-    rows = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows_of(columns, played)]
+    rows = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows_of(columns, baseline)]
     return {"kind": "table", "title": "Mean wait", "columns": ["", "jobs", *columns], "rows": rows}
 
 
-def compared(now: Groups, then: Groups) -> str:
+def describe_change(now: Groups, then: Groups) -> str:
     """Say what a change does to the mean wait: to all, and to the partition for which it does most."""
-    one, other = now[ALL], then[ALL]
-    if not other.jobs:
+    all_now, all_then = now[ALL], then[ALL]
+    if not all_then.jobs:
         return "No job would run."
-    told = f"On average, jobs would wait {_instead(one, other)}"
-    moved = {
+    sentence = f"On average, jobs would wait {_compare_waits(all_now, all_then)}"
+    differences = {
         name: abs(then[name].mean_s - each.mean_s)
         for name, each in now.items()
         if name.startswith("partition ") and name in then and not _is_same(each, then[name])
     }
-    if moved and len([name for name in now if name.startswith("partition ")]) > 1:
-        most = max(moved, key=lambda name: moved[name])
-        told += f"; in {most} {_instead(now[most], then[most])}"
-    if lost := one.jobs - other.jobs:
-        told += f"; {lost:,} job{'s'[: lost != 1]} {'more' if lost > 0 else 'fewer'} would not run".replace("-", "")
-    return f"{told}."
+    if differences and len([name for name in now if name.startswith("partition ")]) > 1:
+        most_affected = max(differences, key=lambda name: differences[name])
+        sentence += f"; in {most_affected} {_compare_waits(now[most_affected], then[most_affected])}"
+    if lost := all_now.jobs - all_then.jobs:
+        sentence += f"; {lost:,} job{'s'[: lost != 1]} {'more' if lost > 0 else 'fewer'} would not run".replace("-", "")
+    return f"{sentence}."
 
 
-def _instead(now: Waits, then: Waits) -> str:
-    before, after = as_text(now.mean_s), as_text(then.mean_s)
+def _compare_waits(now: Waits, then: Waits) -> str:
+    before, after = format_wait(now.mean_s), format_wait(then.mean_s)
     if before == after:
         return f"as long as now ({before})"
     return (

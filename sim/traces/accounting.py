@@ -15,14 +15,14 @@ from pathlib import Path
 
 from sim.replay.workload import Details
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import BatchTrace, Row, RowMaker, trace_of_rows
-from sim.values import SHOWN, span_s
+from sim.traces.batch_trace import BatchTrace, Row, RowBuilder, trace_of_rows
+from sim.values import QUOTED_CHARS_MAX, parse_duration_s
 
 _PBS = re.compile(r"\d\d/\d\d/\d{4} \d\d:\d\d:\d\d;([A-Za-z]+);([^;]*);(.*)", re.ASCII)
 _PAIR = re.compile(r"([\w.]+)=(\"[^\"]*\"|\S*)")
 _LSF = '"JOB_FINISH"'
 LSF_OTHERS = re.compile(r'"[A-Z_]+" "[\d.]+" \d+ ')
-ASKED, ASKED_HOSTS = 13, 22
+REQUIREMENT, REQUESTED_HOSTS = 13, 22
 """Where LSF has what a job asked for, and where its lists of hosts begin."""
 PROJECT, INDEX, OPTIONS = 24, 29, 48
 """Fields behind those lists, counted from the job's status."""
@@ -30,53 +30,53 @@ RUN_LIMIT_S_MAX = 10 * 366 * 86_400
 _PBS_SIZE = re.compile(r"(\d{1,18})([kmgtp]?)([bw]?)", re.IGNORECASE)
 _TORQUE_GPUS = re.compile(r":gpus=(\d{1,4})")
 _RUSAGE = re.compile(r"rusage\[([^\]]*)\]")
-_KEPT = re.compile(r"\b(mem|ngpus_\w+) *= *(\d{1,15}(?:\.\d+)?) *([KMGTP]?)B?(?::?/(job|host|task))?")
+_RESERVED_AMOUNT = re.compile(r"\b(mem|ngpus_\w+) *= *(\d{1,15}(?:\.\d+)?) *([KMGTP]?)B?(?::?/(job|host|task))?")
 
 
-def looks_like(begins: Sequence[str]) -> bool:
-    first = next((line for line in begins if line.strip()), "")
+def matches_format(head: Sequence[str]) -> bool:
+    first = next((line for line in head if line.strip()), "")
     return _PBS.match(first) is not None or LSF_OTHERS.match(first) is not None
 
 
 def read_accounting(path: str | Path, processors: int = 0, strict: bool = False) -> BatchTrace:
     """Read a log for a machine of that many processors (0: as large as its jobs show it to be); raises BadTrace."""
-    said = Findings(path, strict)
+    findings = Findings(path, strict)
     rows: list[Row] = []
-    reader = _Reader(said)
-    with open_text(said) as lines:
+    reader = _Reader(findings)
+    with open_text(findings) as lines:
         for number, line in enumerate(lines, 1):
             try:
-                row = reader.take(line.strip("\r\n\0 "))
+                row = reader.parse_line(line.strip("\r\n\0 "))
             except (ValueError, IndexError, KeyError) as error:
-                why = f"field {error} is missing" if isinstance(error, KeyError) else str(error)
-                said.add(number, why, bool(rows))
+                reason = f"field {error} is missing" if isinstance(error, KeyError) else str(error)
+                findings.add(number, reason, bool(rows))
                 continue
-            said.good += 1
+            findings.good += 1
             if row is not None:
                 rows.append(row)
-    return trace_of_rows(said, rows, processors)
+    return trace_of_rows(findings, rows, processors)
 
 
 class _Reader:
-    def __init__(self, said: Findings) -> None:
-        self._said = said
-        self._rows = RowMaker()
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._rows = RowBuilder()
 
-    def take(self, line: str) -> Row | None:
+    def parse_line(self, line: str) -> Row | None:
         """Return the job that ended with a line."""
         if match := _PBS.fullmatch(line):
             return self._pbs(match[2], match[3]) if match[1] == "E" else None
         if line.startswith(_LSF):
             return self._lsf(next(csv.reader([line], delimiter=" ", skipinitialspace=True)))
         if line and not LSF_OTHERS.match(line):
-            raise ValueError(f"{line[:SHOWN]!r} is not a PBS or LSF record")
+            raise ValueError(f"{line[:QUOTED_CHARS_MAX]!r} is not a PBS or LSF record")
         return None
 
     def _pbs(self, job: str, text: str) -> Row | None:
         pairs = dict(_PAIR.findall(text))
         submit_s = int(pairs.get("ctime") or pairs["qtime"])
         limit = pairs.get("Resource_List.walltime", "")
-        limit_s = (span_s(limit) if ":" in limit else int(limit)) if limit else 0
+        limit_s = (parse_duration_s(limit) if ":" in limit else int(limit)) if limit else 0
         need = _slots(pairs.get("exec_host", "")) or int(pairs.get("Resource_List.ncpus", 0))
         nodes = len({each.partition("/")[0] for each in pairs.get("exec_host", "").split("+") if each})
         owner = pairs.get("user", ""), pairs.get("account", "").strip('"'), pairs.get("queue", "")
@@ -84,8 +84,8 @@ class _Reader:
         return self._row(job, details, (submit_s, int(pairs["start"]), int(pairs["end"])), need, limit_s)
 
     def _lsf(self, fields: list[str]) -> Row | None:
-        number: Callable[[int], int] = lambda place: int(fields[place])  # noqa: E731
-        hosts = ASKED_HOSTS + 1 + number(ASKED_HOSTS)
+        number: Callable[[int], int] = lambda index: int(fields[index])  # noqa: E731
+        hosts = REQUESTED_HOSTS + 1 + number(REQUESTED_HOSTS)
         status = hosts + 1 + number(hosts)
         job = f"{fields[3]}[{fields[status + INDEX]}]" if len(fields) > status + INDEX else fields[3]
         project = fields[status + PROJECT] if len(fields) > status + PROJECT else ""
@@ -93,7 +93,7 @@ class _Reader:
         need = max(number(6), number(hosts))
         nodes = len({each.rpartition("*")[2] for each in fields[hosts + 1 : status]})
         limit_s, effective = _limit_and_requirement(fields[status + OPTIONS :])
-        memory_mib, gpus = self._reserved(effective or fields[ASKED], need, max(1, nodes))
+        memory_mib, gpus = self._reserved(effective or fields[REQUIREMENT], need, max(1, nodes))
         details = Details(fields[11], project, fields[12], memory_mib, gpus, nodes)
         return self._row(job, details, times, need, limit_s)
 
@@ -101,11 +101,13 @@ class _Reader:
         """Return the MiB and GPUs of `rusage[mem=8192:ngpus_physical=2]`; of alternatives, the first."""
         usage = _RUSAGE.search(requirement)
         amounts = {"mem": 0, "ngpus": 0}
-        for name, amount, unit, scope in _KEPT.findall(usage[1].partition("||")[0] if usage else ""):
+        for name, amount, unit, scope in _RESERVED_AMOUNT.findall(usage[1].partition("||")[0] if usage else ""):
             if name == "mem" and not unit:
-                self._said.assume("memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount)
+                self._findings.assume(
+                    "memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount
+                )
             if not scope and tasks > 1:
-                self._said.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
+                self._findings.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
             times = {"job": 1, "task": tasks}.get(scope, nodes)
             scale = _mib(unit or "M") if name == "mem" else 1
             amounts[name.partition("_")[0]] = ceil(float(amount) * scale * times)
@@ -114,10 +116,10 @@ class _Reader:
     def _row(self, job: str, details: Details, times: tuple[int, int, int], need: int, limit_s: int) -> Row | None:
         submit_s, start_s, end_s = times
         if start_s <= 0 or end_s <= start_s:
-            self._said.leave_out("never ran")
+            self._findings.leave_out("never ran")
             return None
         if need <= 0:
-            raise ValueError(f"job {job[:SHOWN]} has no processors")
+            raise ValueError(f"job {job[:QUOTED_CHARS_MAX]} has no processors")
         return self._rows.make(job, details, submit_s, start_s, end_s - start_s, limit_s, need)
 
 
@@ -126,11 +128,11 @@ def _slots(hosts: str) -> int:
     count = 0
     for part in filter(None, hosts.split("+")):
         _, _, slots = part.partition("/")
-        place, times, each = slots.partition("*")
+        index, times, each = slots.partition("*")
         if times:
             count += int(each)
             continue
-        for span in place.split(","):
+        for span in index.split(","):
             first, dash, last = span.partition("-")
             count += int(last) - int(first) + 1 if dash else 1
     return count
@@ -147,7 +149,7 @@ def _pbs_memory_mib(pairs: Mapping[str, str], processors: int) -> int:
         if text := pairs.get(name):
             size = _PBS_SIZE.fullmatch(text)
             if size is None:
-                raise ValueError(f"{name}: {text[:SHOWN]!r} is not a size such as 32gb")
+                raise ValueError(f"{name}: {text[:QUOTED_CHARS_MAX]!r} is not a size such as 32gb")
             return ceil(int(size[1]) * _mib(size[2]) * (8 if size[3].lower() == "w" else 1) * times)
     return 0
 
@@ -168,8 +170,8 @@ def _limit_and_requirement(fields: Sequence[str]) -> tuple[int, str]:
     What stands before them differs by version. Logs have the limit three fields before the requirement, and not two,
     as the manual says.
     """
-    place = max((place for place, each in enumerate(fields) if "select[" in each), default=0)
-    if place < 3:
+    index = max((index for index, each in enumerate(fields) if "select[" in each), default=0)
+    if index < 3:
         return 0, ""
-    limit_s = int(fields[place - 3]) if fields[place - 3].isdecimal() else 0
-    return limit_s if limit_s < RUN_LIMIT_S_MAX else 0, fields[place]
+    limit_s = int(fields[index - 3]) if fields[index - 3].isdecimal() else 0
+    return limit_s if limit_s < RUN_LIMIT_S_MAX else 0, fields[index]

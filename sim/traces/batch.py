@@ -18,10 +18,10 @@ def read_batch(
 
     Raises BadTrace for what cannot be read, BadValue for a filter the format does not have.
     """
-    begins = [] if mapping is not None else first_lines(path)
-    own = history.looks_like(begins)
-    logged = accounting.looks_like(begins)
-    if mapping is None and not own and not logged and not sacct.looks_like(begins):
+    head = [] if mapping is not None else first_lines(path)
+    is_history = history.matches_format(head)
+    is_accounting_log = accounting.matches_format(head)
+    if mapping is None and not is_history and not is_accounting_log and not sacct.matches_format(head):
         return swf.read_swf(path, processors, strong, strict)
     if strong:
         raise BadValue(
@@ -29,10 +29,12 @@ def read_batch(
             "strong",
             "This filter requires an SWF trace, because only SWF has both requested and allocated processors.",
         )
-    if own:
-        return mapped.read_jobs(path, history.mapping_of(begins, history.BATCH), processors, strict)
+    if is_history:
+        return mapped.read_jobs(path, history.mapping_of(head, history.BATCH), processors, strict)
     if mapping is not None:
         return mapped.read_jobs(path, mapped.read_mapping(mapping), processors, strict)
     return (
-        accounting.read_accounting(path, processors, strict) if logged else sacct.read_sacct(path, processors, strict)
+        accounting.read_accounting(path, processors, strict)
+        if is_accounting_log
+        else sacct.read_sacct(path, processors, strict)
     )

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from sim.replay.workload import Details, Job, Workload, most_at_once
+from sim.replay.workload import Details, Job, Workload, peak_processors
 from sim.text_files import Findings
 from sim.values import DIGITS_MAX
 
 _NUMBER = re.compile(rf"\d{{1,{DIGITS_MAX}}}")
 SECONDS_SINCE_1970 = 1e8
 """A smaller time counts from the beginning of a trace."""
-TWICE = "duplicate rows"
-Ran = tuple[float, float, int]
+DUPLICATE = "duplicate rows"
+ActualRun = tuple[float, float, int]
 """From when to when a job really ran, and its processors."""
 
 
@@ -55,7 +55,7 @@ class Row(NamedTuple):
     details: Details | None = None
 
 
-class RowMaker:
+class RowBuilder:
     """Makes rows of what accountings print; users get numbers, and so do jobs whose ids have none."""
 
     def __init__(self) -> None:
@@ -69,42 +69,42 @@ class RowMaker:
         self._count += 1
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)
-        made = Job(int(number[0]) if number else self._count, submit_s, run_s, max(limit_s, run_s), need, owner)
-        return Row(made, (job, submit_s, start_s), start_s, limit_s > 0, details)
+        parsed_job = Job(int(number[0]) if number else self._count, submit_s, run_s, max(limit_s, run_s), need, owner)
+        return Row(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details)
 
 
-def trace_of_rows(said: Findings, rows: Iterable[Row], processors: int) -> BatchTrace:
+def trace_of_rows(findings: Findings, rows: Iterable[Row], processors: int) -> BatchTrace:
     """Return jobs as `batch_trace` does, each counted once."""
-    kept = once(said, rows)
-    trace = batch_trace(said, [row.job for row in kept], processors, [] if processors else ran_of(kept))
-    return with_details(trace, kept)
+    unique = deduplicate(findings, rows)
+    trace = batch_trace(findings, [row.job for row in unique], processors, [] if processors else actual_runs(unique))
+    return with_details(trace, unique)
 
 
-def once(said: Findings, rows: Iterable[Row]) -> list[Row]:
+def deduplicate(findings: Findings, rows: Iterable[Row]) -> list[Row]:
     """Return each run of a job once, the longest row of it: a month's dump has what still ran, the next one its end.
 
     Also tells of how many no estimate is known.
     """
-    kept: dict[Hashable, Row] = {}
+    longest: dict[Hashable, Row] = {}
     rows = list(rows)
     for row in rows:
-        known = kept.get(row.key)
+        known = longest.get(row.key)
         if known is None or row.job.run_s > known.job.run_s:
-            kept[row.key] = row
-    if len(rows) > len(kept):
-        said.leave_out(TWICE, len(rows) - len(kept))
-    tell_unestimated(said, sum(not row.estimated for row in kept.values()), len(kept))
-    return list(kept.values())
+            longest[row.key] = row
+    if len(rows) > len(longest):
+        findings.leave_out(DUPLICATE, len(rows) - len(longest))
+    warn_about_missing_estimates(findings, sum(not row.estimated for row in longest.values()), len(longest))
+    return list(longest.values())
 
 
 def with_details(trace: BatchTrace, rows: Sequence[Row]) -> BatchTrace:
     """Say whose the jobs are, and how long they waited in fact."""
-    known = [(_composed(row.details), row) for row in rows if row.details is not None]
+    known = [(_normalize_names(row.details), row) for row in rows if row.details is not None]
     waits = [(details, row.start_s - row.job.submit_s) for details, row in known if row.start_s is not None]
     return trace._replace(details={row.job.id: details for details, row in known}, waits=waits)
 
 
-def _composed(details: Details) -> Details:
+def _normalize_names(details: Details) -> Details:
     """Return names as most systems write them: macOS has accents as letters of their own."""
     names = details.user, details.account, details.partition
     if all(map(str.isascii, names)):
@@ -113,41 +113,41 @@ def _composed(details: Details) -> Details:
     return details._replace(user=user, account=account, partition=partition)
 
 
-def ran_of(rows: Iterable[Row]) -> list[Ran]:
+def actual_runs(rows: Iterable[Row]) -> list[ActualRun]:
     """Return when jobs really ran, of those that say it."""
     return [(row.start_s, row.start_s + row.job.run_s, row.job.need) for row in rows if row.start_s is not None]
 
 
-def tell_unestimated(said: Findings, count: int, jobs: int) -> None:
+def warn_about_missing_estimates(findings: Findings, count: int, jobs: int) -> None:
     """Planners plan with estimates: where there are none, they would know the future."""
     if count:
         which = f"{count} of {jobs}" if count < jobs else f"all {jobs}"
-        said.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
+        findings.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
-def batch_trace(said: Findings, jobs: Sequence[Job], processors: int, ran: Sequence[Ran] = ()) -> BatchTrace:
+def batch_trace(findings: Findings, jobs: Sequence[Job], processors: int, ran: Sequence[ActualRun] = ()) -> BatchTrace:
     """Return jobs as a trace whose times count from the first submission; raises BadTrace if none can run.
 
     Without a size, the machine is as large as its jobs show it to be: by what ran at once, or else by the largest.
     """
-    said.hear_last(max((job.submit_s for job in jobs), default=0.0))
+    findings.hear_last(max((job.submit_s for job in jobs), default=0.0))
     if jobs and not processors:
-        processors = max(most_at_once(ran), max(job.need for job in jobs))
-        shown = "the peak number in use" if ran else "the size of the largest job"
-        said.assume(
-            f"the trace does not specify the cluster size, so {processors} processors are used ({shown}); set "
+        processors = max(peak_processors(ran), max(job.need for job in jobs))
+        basis = "the peak number in use" if ran else "the size of the largest job"
+        findings.assume(
+            f"the trace does not specify the cluster size, so {processors} processors are used ({basis}); set "
             "--processors to override"
         )
-    kept = [job for job in jobs if job.need <= processors]
-    if len(kept) < len(jobs):
-        said.leave_out("request exceeds the cluster's processors", len(jobs) - len(kept))
-    if not kept:
-        said.refuse("no job that ran was found")
-    first_s = min(job.submit_s for job in kept)
-    workload = Workload(Path(said.path).name)
-    for job in kept:
+    runnable = [job for job in jobs if job.need <= processors]
+    if len(runnable) < len(jobs):
+        findings.leave_out("request exceeds the cluster's processors", len(jobs) - len(runnable))
+    if not runnable:
+        findings.refuse("no job that ran was found")
+    first_s = min(job.submit_s for job in runnable)
+    workload = Workload(Path(findings.path).name)
+    for job in runnable:
         workload.append(job._replace(submit_s=job.submit_s - first_s))
     workload.sort()
     return BatchTrace(
-        workload, processors, said, said.left_out, begin_unix_s=first_s if first_s > SECONDS_SINCE_1970 else 0.0
+        workload, processors, findings, findings.left_out, begin_unix_s=first_s if first_s > SECONDS_SINCE_1970 else 0.0
     )

@@ -19,7 +19,7 @@ from scheduler.home.history import EndedTask
 from sim.errors import BadTrace
 from sim.replay.tasks import Visit
 from sim.replay.workload import Job, Workload
-from sim.tables import first_lines, names_all
+from sim.tables import first_lines, has_columns
 from sim.text_files import Findings
 from sim.traces import openb
 from sim.traces.mapped import Column, Keep, Mapping, read_mapping
@@ -54,21 +54,21 @@ TASKS = Mapping(
 )
 
 
-OWN = ("submit_unix_s", "start_unix_s", "end_unix_s", "run_s")
+SIGNATURE_COLUMNS = ("submit_unix_s", "start_unix_s", "end_unix_s", "run_s")
 
 
-def looks_like(begins: Sequence[str]) -> bool:
-    return names_all(begins, OWN)
+def matches_format(head: Sequence[str]) -> bool:
+    return has_columns(head, SIGNATURE_COLUMNS)
 
 
-def mapping_of(begins: Sequence[str], older: Mapping) -> Mapping:
+def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     """Return BATCH or TASKS with the columns that files of earlier releases lack, if this one has them."""
-    if not names_all(begins, ("job_memory_bytes", "job_gpus")):
-        return older
-    if older is TASKS:
-        return replace(older, gpus=Column("gpus"))
+    if not has_columns(head, ("job_memory_bytes", "job_gpus")):
+        return base
+    if base is TASKS:
+        return replace(base, gpus=Column("gpus"))
     memory, gpus = Column("job_memory_bytes", unit="bytes"), Column("job_gpus")
-    return replace(older, partition=Column("partition"), nodes=Column("nodes"), memory=memory, gpus=gpus)
+    return replace(base, partition=Column("partition"), nodes=Column("nodes"), memory=memory, gpus=gpus)
 
 
 def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:
@@ -104,8 +104,8 @@ def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = Fals
     """Read tasks that come and go: with a mapping any CSV, else Fofoca's history or pods as Alibaba has them."""
     if mapping is not None:
         return read_mapped_visits(path, read_mapping(mapping), strict)
-    if looks_like(begins := first_lines(path)):
-        return read_mapped_visits(path, mapping_of(begins, TASKS), strict)
+    if matches_format(head := first_lines(path)):
+        return read_mapped_visits(path, mapping_of(head, TASKS), strict)
     return openb.read_visits(path, strict)
 
 

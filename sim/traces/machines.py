@@ -13,11 +13,11 @@ from math import ceil
 from pathlib import Path
 from statistics import median
 
-from scheduler.overcommit.relatives import Relatives, number_of
+from scheduler.overcommit.relatives import Relatives, hash_key
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand
 from sim.replay.recorded import Machine
-from sim.tables import Row, first_lines, open_table, with_any_decimal
+from sim.tables import Row, first_lines, open_table, read_with_format_detection
 from sim.text_files import Findings, open_text
 
 MACHINES_MAX = 10_000
@@ -31,69 +31,71 @@ BITBRAINS = {
 }
 
 
-def read_machines(folder: str | Path) -> tuple[list[Machine], Findings]:
+def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
     """Read all files of a folder; BadTrace where none has a machine. Files that make no sense are counted."""
-    said, machines, samples = Findings(folder), list[Machine](), 0
-    paths = sorted(path for path in Path(folder).rglob("*") if path.is_file() and not path.name.startswith("."))
+    findings, machines, samples = Findings(directory), list[Machine](), 0
+    paths = sorted(path for path in Path(directory).rglob("*") if path.is_file() and not path.name.startswith("."))
     if len(paths) > MACHINES_MAX:
-        raise BadTrace(str(folder), f"the directory has {len(paths)} files, but the limit is {MACHINES_MAX} machines")
-    for place, path in enumerate(paths, 1):
-        own = Findings(path, strict=True)
+        raise BadTrace(
+            str(directory), f"the directory has {len(paths)} files, but the limit is {MACHINES_MAX} machines"
+        )
+    for index, path in enumerate(paths, 1):
+        file_findings = Findings(path, strict=True)
         try:
-            machine = _read(own)
+            machine = _read(file_findings)
         except BadTrace as error:
-            said.add(place, f"{path.name}: {error.why}", bool(machines))
+            findings.add(index, f"{path.name}: {error.why}", bool(machines))
             continue
-        for assumption in () if said.assumed else own.assumed:  # the others will be alike
-            said.assume(assumption, path.name)
+        for assumption in () if findings.assumed else file_findings.assumed:  # the others will be alike
+            findings.assume(assumption, path.name)
         if machine is None:
-            said.leave_out("no cores or no memory")
+            findings.leave_out("no cores or no memory")
             continue
         machines.append(machine)
         samples += len(machines[-1].cpu)
         if samples > SAMPLES_MAX:
-            raise BadTrace(str(folder), f"the recordings have more than {SAMPLES_MAX:,} samples")
+            raise BadTrace(str(directory), f"the recordings have more than {SAMPLES_MAX:,} samples")
     if not machines:
-        said.refuse("no machine recording found")
-    return machines, said
+        findings.refuse("no machine recording found")
+    return machines, findings
 
 
-def _read(said: Findings) -> Machine | None:
+def _read(findings: Findings) -> Machine | None:
     """Read one file; its columns are named with their units in brackets, where it has columns."""
-    begins = first_lines(said.path)
-    if not any(map(str.strip, begins)):
-        raise BadTrace(said.path, "the file is empty")
-    named = any("[" in line for line in begins)
-    return with_any_decimal(said, lambda: _bitbrains(said) if named else _planetlab(said))
+    head = first_lines(findings.path)
+    if not any(map(str.strip, head)):
+        raise BadTrace(findings.path, "the file is empty")
+    has_header = any("[" in line for line in head)
+    return read_with_format_detection(findings, lambda: _bitbrains(findings) if has_header else _planetlab(findings))
 
 
-def _planetlab(said: Findings) -> Machine:
+def _planetlab(findings: Findings) -> Machine:
     used = array("f")
-    with open_text(said) as lines:
-        for place, line in enumerate(lines, 1):
+    with open_text(findings) as lines:
+        for index, line in enumerate(lines, 1):
             if line.strip():
                 try:
-                    used.append(min(1.0, max(0.0, said.number(line.strip()) / 100)))
+                    used.append(min(1.0, max(0.0, findings.number(line.strip()) / 100)))
                 except ValueError as error:
-                    raise BadTrace(said.path, str(error), place) from None
-    return Machine(Demand(CORE_MILLI, 0), used, array("f"), _slice(Path(said.path).name))
+                    raise BadTrace(findings.path, str(error), index) from None
+    return Machine(Demand(CORE_MILLI, 0), used, array("f"), _slice(Path(findings.path).name))
 
 
 def _slice(name: str) -> Relatives:
     words = name.split("_")
-    return (number_of("_".join(words[-2:])),) if len(words) > 3 else ()
+    return (hash_key("_".join(words[-2:])),) if len(words) > 3 else ()
 
 
-def _bitbrains(said: Findings) -> Machine | None:
-    with open_table(said, BITBRAINS) as table:
-        places = [table.places[name] for name in BITBRAINS]
+def _bitbrains(findings: Findings) -> Machine | None:
+    with open_table(findings, BITBRAINS) as table:
+        indexes = [table.columns[name] for name in BITBRAINS]
 
-        def take(row: Row) -> Sequence[float]:
-            return [said.number(row[place].strip()) for place in places]
+        def parse_row(row: Row) -> Sequence[float]:
+            return [findings.number(row[index].strip()) for index in indexes]
 
-        rows = table.read(take)
+        rows = table.read(parse_row)
     if not rows:
-        raise BadTrace(said.path, "the file has no rows below its header")
+        raise BadTrace(findings.path, "the file has no rows below its header")
     cores, memory_kib = median(row[0] for row in rows), median(row[2] for row in rows)
     if not cores or not memory_kib:
         return None

@@ -39,18 +39,29 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from scheduler.overcommit.relatives import Relatives, number_of
-from scheduler.text_encoding import BadText, field_fault, parse_toml
+from scheduler.overcommit.relatives import Relatives, hash_key
+from scheduler.text_encoding import BadText, describe_field_error, parse_toml
 from sim.errors import BadTrace
 from sim.replay.nodes import WHOLE_MILLI, Demand
 from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import Details, Job
-from sim.tables import Made, Row, Table, open_bare_table, open_table, plain_name, with_any_decimal
+from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings, read_text
-from sim.traces.batch_trace import TWICE, BatchTrace, trace_of_rows
+from sim.traces.batch_trace import DUPLICATE, BatchTrace, trace_of_rows
 from sim.traces.batch_trace import Row as JobRow
-from sim.traces.openb import doubt_demands
-from sim.values import GROUPED, NO_END, SHOWN, Ambiguous, NoNumber, is_moment, is_span, kind_of, no_time, span_s
+from sim.traces.openb import warn_about_demand_units
+from sim.values import (
+    GROUPED,
+    MISSING_TIMES,
+    QUOTED_CHARS_MAX,
+    Ambiguous,
+    NotANumber,
+    invalid_time_error,
+    is_duration,
+    is_timestamp,
+    normalize_category,
+    parse_duration_s,
+)
 
 OPEN_EVENTS_MAX = 10_000_000
 AMOUNT_MAX = 1 << 50
@@ -67,7 +78,7 @@ COUNTS = {"": 1.0}
 OF_REQUEST, CORE_S = "of-request", "core-s"
 """Units of what was used: a share of what the task asked for; seconds of one core over the task's whole life."""
 # As units are written behind numbers, by Kubernetes and others.
-SHORT = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
+UNIT_SUFFIXES = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
          "K": "KiB", "M": "MiB", "G": "GiB", "T": "TiB"}  # fmt: skip
 _WITH_UNIT = re.compile(r"(.*\d) ?([A-Za-z%]+)", re.ASCII)
 ROUNDING = 1e-6
@@ -140,7 +151,7 @@ UNITS: dict[str, dict[str, float]] = {
     "nodes": COUNTS,
     **dict.fromkeys(("user", "account", "partition"), COUNTS),
 }
-NEEDED = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
+REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
 
 
 def read_mapping(path: str | Path) -> Mapping:
@@ -150,11 +161,11 @@ def read_mapping(path: str | Path) -> Mapping:
     except BadText as error:
         raise BadTrace(str(path), str(error)) from None
     except msgspec.ValidationError as error:
-        raise BadTrace(str(path), ": ".join(field_fault(error))) from None
-    kinds = [kind for kind in NEEDED if getattr(mapping, kind) is not None]
+        raise BadTrace(str(path), ": ".join(describe_field_error(error))) from None
+    kinds = [kind for kind in REQUIRED_KEYS if getattr(mapping, kind) is not None]
     if len(kinds) != 1:
         raise BadTrace(str(path), "set exactly one of arrive (tasks), event (task events) or submit (batch jobs)")
-    for name in NEEDED[kinds[0]]:
+    for name in REQUIRED_KEYS[kinds[0]]:
         if getattr(mapping, name) is None:
             raise BadTrace(str(path), f"{name}: this key is required when {kinds[0]} is set")
     if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
@@ -176,22 +187,22 @@ def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tup
     """Read tasks that come and go, in order of arrival; raises BadTrace as other readers do."""
     if mapping.submit is not None:
         raise BadTrace(str(path), "the mapping describes batch jobs; a mapping for tasks needs arrive or event")
-    said = Findings(path, strict, mapping.decimal)
+    findings = Findings(path, strict, mapping.decimal)
 
     def read() -> list[Visit]:
-        with _open(said, mapping) as (table, values):
+        with _open(findings, mapping) as (table, values):
             if mapping.event is None:
-                return values.read(table, _Visits(values).take)
-            events = _Events(values, mapping.event)
-            return [*values.read(table, events.take), *events.stay()]
+                return values.read(table, _TaskParser(values).parse_row)
+            events = _EventParser(values, mapping.event)
+            return [*values.read(table, events.parse_row), *events.unfinished()]
 
-    visits = with_any_decimal(said, read) or said.refuse("no tasks found")
+    visits = read_with_format_detection(findings, read) or findings.refuse("no tasks found")
     visits.sort(key=attrgetter("arrive_s"))
-    said.hear_last(visits[-1].arrive_s)
-    doubt_demands((each.demand for each in visits), said)
+    findings.hear_last(visits[-1].arrive_s)
+    warn_about_demand_units((each.demand for each in visits), findings)
     if mapping.memory is not None and not any(each.demand.memory_mib for each in visits):
-        said.assume("no task has as much as 1 MiB of memory (is the unit correct?)")
-    return visits, said
+        findings.assume("no task has as much as 1 MiB of memory (is the unit correct?)")
+    return visits, findings
 
 
 def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: bool = False) -> BatchTrace:
@@ -200,92 +211,102 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
         raise BadTrace(
             str(path), "the mapping describes tasks; a mapping for batch jobs needs submit, run and processors"
         )
-    said = Findings(path, strict, mapping.decimal)
+    findings = Findings(path, strict, mapping.decimal)
 
     def read() -> list[JobRow]:
-        with _open(said, mapping) as (table, values):
-            return values.read(table, _Jobs(values, mapping, table.names).take)
+        with _open(findings, mapping) as (table, values):
+            return values.read(table, _JobParser(values, mapping, table.names).parse_row)
 
-    return trace_of_rows(said, with_any_decimal(said, read), processors)
+    return trace_of_rows(findings, read_with_format_detection(findings, read), processors)
 
 
 @contextmanager
-def _open(said: Findings, mapping: Mapping) -> Iterator[tuple[Table, _Values]]:
+def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldReaders]]:
     """The table, and how to read what the mapping names."""
     columns = {name: getattr(mapping, name) for name in (*UNITS, "event", "keep") if getattr(mapping, name) is not None}
-    unsaid = [f"{name} ({next(iter(UNITS[name]))})" for name, column in columns.items()
+    without_unit = [f"{name} ({next(iter(UNITS[name]))})" for name, column in columns.items()
               if len(UNITS.get(name, "")) > 1 and not column.unit and not getattr(column, "form", "")]  # fmt: skip
-    if unsaid:
-        said.assume(f"the mapping has no unit for these columns, so the defaults apply: {', '.join(unsaid)}")
+    if without_unit:
+        findings.assume(f"the mapping has no unit for these columns, so the defaults apply: {', '.join(without_unit)}")
     wanted = [*(column.column for column in columns.values()), *mapping.id, *mapping.alike]
     if mapping.header:
         names = {str(column): (str(column),) for column in wanted}
-        beside = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition
-        used = [str(each.column) for each in beside if each is not None]
-        used += map(str, [*mapping.alike, *(mapping.id if mapping.event is None else ())])
-        with open_table(said, names, used, mapping.delimiter) as table:
-            yield table, _Values(mapping, table.places, said, table.separator)
+        optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition
+        optional = [str(each.column) for each in optional_columns if each is not None]
+        optional += map(str, [*mapping.alike, *(mapping.id if mapping.event is None else ())])
+        with open_table(findings, names, optional, mapping.delimiter) as table:
+            yield table, _FieldReaders(mapping, table.columns, findings, table.separator)
         return
-    places = {str(column): column for column in wanted if isinstance(column, int)}
+    columns_by_name = {str(column): column for column in wanted if isinstance(column, int)}
     for column in wanted:
-        if str(column) not in places:
+        if str(column) not in columns_by_name:
             raise BadTrace(
-                said.path, f"no column {column!r}; with header = false, identify columns by their zero-based index"
+                findings.path, f"no column {column!r}; with header = false, identify columns by their zero-based index"
             )
-    with open_bare_table(said, max(places.values()) + 1, mapping.delimiter) as table:
-        yield table, _Values(mapping, places, said, table.separator)
+    with open_headerless_table(findings, max(columns_by_name.values()) + 1, mapping.delimiter) as table:
+        yield table, _FieldReaders(mapping, columns_by_name, findings, table.separator)
 
 
 Reader = Callable[[Row], float]
 
 
-class _Values:
+class _FieldReaders:
     """How to get each value out of a row; `None` where the mapping has no such column."""
 
-    def __init__(self, mapping: Mapping, places: dict[str, int], said: Findings, separator: str) -> None:
-        def of(name: str) -> Reader | None:
+    def __init__(self, mapping: Mapping, columns_by_name: dict[str, int], findings: Findings, separator: str) -> None:
+        def reader_for(name: str) -> Reader | None:
             column: Column | None = getattr(mapping, name)
-            if column is None or places[str(column.column)] < 0:
+            if column is None or columns_by_name[str(column.column)] < 0:
                 return None
-            return _reader(name, column, places[str(column.column)], said, separator)
+            return _reader(name, column, columns_by_name[str(column.column)], findings, separator)
 
-        self.said = said
-        self.arrive, self.leave, self.duration, self.time = of("arrive"), of("leave"), of("duration"), of("time")
-        self.cpu, self.memory, self.gpus = of("cpu"), of("memory"), of("gpus")
-        self.cpu_used, self.memory_used = of("cpu_used"), of("memory_used")
+        self.findings = findings
+        self.arrive, self.leave, self.duration, self.time = (
+            reader_for("arrive"),
+            reader_for("leave"),
+            reader_for("duration"),
+            reader_for("time"),
+        )
+        self.cpu, self.memory, self.gpus = reader_for("cpu"), reader_for("memory"), reader_for("gpus")
+        self.cpu_used, self.memory_used = reader_for("cpu_used"), reader_for("memory_used")
         self.units = {name: each.unit for name in ("cpu_used", "memory_used") if (each := getattr(mapping, name))}
-        self.submit, self.start, self.run, self.estimate = of("submit"), of("start"), of("run"), of("estimate")
-        self.end = of("end")
-        self.processors, self.nodes = of("processors"), of("nodes")
-        self.user = places[str(mapping.user.column)] if mapping.user else None
+        self.submit, self.start, self.run, self.estimate = (
+            reader_for("submit"),
+            reader_for("start"),
+            reader_for("run"),
+            reader_for("estimate"),
+        )
+        self.end = reader_for("end")
+        self.processors, self.nodes = reader_for("processors"), reader_for("nodes")
+        self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
         groups = mapping.account, mapping.partition
-        self.account, self.partition = (places[str(each.column)] if each else -1 for each in groups)
-        self.id = [places[str(each)] for each in mapping.id]
-        self._alike = [places[str(each)] for each in mapping.alike]
+        self.account, self.partition = (columns_by_name[str(each.column)] if each else -1 for each in groups)
+        self.id = [columns_by_name[str(each)] for each in mapping.id]
+        self._alike = [columns_by_name[str(each)] for each in mapping.alike]
         self._relatives: dict[tuple[str, ...], Relatives] = {}
-        self.event = places[str(mapping.event.column)] if mapping.event else None
-        self._keep = (places[str(mapping.keep.column)], mapping.keep) if mapping.keep else None
+        self.event = columns_by_name[str(mapping.event.column)] if mapping.event else None
+        self._keep = (columns_by_name[str(mapping.keep.column)], mapping.keep) if mapping.keep else None
 
-    def read(self, table: Table, make: Callable[[Row], Made | None]) -> list[Made]:
+    def read(self, table: Table, convert: Callable[[Row], Result | None]) -> list[Result]:
         """Return what `make` makes of the rows that are to be kept; where these are none, `said` hears why."""
         if self._keep is None:
-            return table.read(make)
-        place, texts = self._keep[0], frozenset(map(kind_of, self._keep[1].values))
-        passed_over = kept = 0
+            return table.read(convert)
+        index, texts = self._keep[0], frozenset(map(normalize_category, self._keep[1].values))
+        skipped = matched = 0
 
-        def take(row: Row) -> Made | None:
-            nonlocal passed_over, kept
-            if kind_of(row[place]) in texts:
-                kept += 1
-                return make(row)
-            passed_over += 1
+        def parse_row(row: Row) -> Result | None:
+            nonlocal skipped, matched
+            if normalize_category(row[index]) in texts:
+                matched += 1
+                return convert(row)
+            skipped += 1
             return None
 
-        made = table.read(take)
-        if not kept and passed_over:
+        results = table.read(parse_row)
+        if not matched and skipped:
             column, wanted = self._keep[1].column, ", ".join(map(repr, self._keep[1].values))
-            self.said.leave_out(f"{column!r} is not {wanted}", passed_over)
-        return made
+            self.findings.leave_out(f"{column!r} is not {wanted}", skipped)
+        return results
 
     def demand(self, row: Row) -> Demand:
         assert self.cpu is not None
@@ -298,7 +319,7 @@ class _Values:
             return Demand(round(cpu), round(memory))
         if gpus < 1:
             return Demand(round(cpu), round(memory), 1, max(1, round(gpus * WHOLE_MILLI)))
-        return Demand(round(cpu), round(memory), self.whole("GPUs", gpus), WHOLE_MILLI)
+        return Demand(round(cpu), round(memory), self.round_up("GPUs", gpus), WHOLE_MILLI)
 
     def visit(self, row: Row) -> Visit:
         """Return the task of a row that has beginning and end."""
@@ -316,99 +337,99 @@ class _Values:
         if self.cpu_used is None and self.memory_used is None:
             return Visit(arrive_s, leave_s, demand)
         used = self.used(row, demand, leave_s - arrive_s)
-        return MeasuredVisit(arrive_s, leave_s, demand).knowing(used, self.relatives(row))
+        return MeasuredVisit(arrive_s, leave_s, demand).with_usage(used, self.relatives(row))
 
     def relatives(self, row: Row) -> Relatives:
         """Return what those go by that are like a row's task."""
         if not self._alike or min(self._alike) < 0:
             return ()
-        texts = tuple([row[place] for place in self._alike])
-        return self._relatives.setdefault(texts, (number_of("/".join(texts)),))
+        texts = tuple([row[index] for index in self._alike])
+        return self._relatives.setdefault(texts, (hash_key("/".join(texts)),))
 
     def used(self, row: Row, demand: Demand, lasted_s: float = inf) -> tuple[float, float]:
         """Return what a row's task used on the mean, as shares of what it asked for; all where nothing is said."""
         shares = []
-        for name, read, asked in (
+        for name, read, requested in (
             ("cpu_used", self.cpu_used, demand.cpu_milli), ("memory_used", self.memory_used, demand.memory_mib)
         ):  # fmt: skip
             amount, unit = read(row) if read else inf, self.units.get(name, "")
             if unit == CORE_S:
                 amount = amount / lasted_s if 0 < lasted_s < inf else inf
-            shares.append(1.0 if amount == inf else amount if unit == OF_REQUEST else amount / max(1, asked))
+            shares.append(1.0 if amount == inf else amount if unit == OF_REQUEST else amount / max(1, requested))
         return shares[0], shares[1]
 
-    def whole(self, things: str, count: float) -> int:
+    def round_up(self, noun: str, count: float) -> int:
         """Return a number of things that come whole alone, rounded up."""
         rounded = ceil(count - ROUNDING)
         if rounded > count + ROUNDING:
-            self.said.assume(f"fractional {things} are rounded up", f"{count:g} to {rounded}")
+            self.findings.assume(f"fractional {noun} are rounded up", f"{count:g} to {rounded}")
         return rounded
 
 
-def _reader(name: str, column: Column, place: int, said: Findings, separator: str) -> Reader:
+def _reader(name: str, column: Column, index: int, findings: Findings, separator: str) -> Reader:
     """Return what reads a column; numbers as they mostly are take the shortest way."""
     units = UNITS[name]
     factor = (units[column.unit or next(iter(units))] or 1.0) * column.scale
     timed = units is TIMES
-    known = column.values
-    plain = _plain_reader(name, column, said, separator)
+    replacements = column.values
+    plain = _plain_reader(name, column, findings, separator)
 
-    def spelled(text: str) -> float:
-        if not text or (timed and text.casefold() in NO_END):
+    def parse_formatted(text: str) -> float:
+        if not text or (timed and text.casefold() in MISSING_TIMES):
             return inf
-        if timed and is_span(text):
-            return span_s(text)
-        if column.unit == "date" or column.form or (timed and not column.unit and is_moment(text)):
-            return said.moment_s(text, column.form)
-        amount, own = _split_unit(text, units)
+        if timed and is_duration(text):
+            return parse_duration_s(text)
+        if column.unit == "date" or column.form or (timed and not column.unit and is_timestamp(text)):
+            return findings.moment_s(text, column.form)
+        amount, suffix_factor = _split_unit(text, units)
         try:
-            return said.number(amount) * (own * column.scale or factor)
-        except NoNumber:
-            raise no_time(text) if timed else NoNumber(text) from None
+            return findings.number(amount) * (suffix_factor * column.scale or factor)
+        except NotANumber:
+            raise invalid_time_error(text) if timed else NotANumber(text) from None
 
     def read(row: Row) -> float:
-        text = row[place].strip()
-        value = known.get(text, text) if known else text
+        text = row[index].strip()
+        value = replacements.get(text, text) if replacements else text
         if isinstance(value, str):  # not the mapping's own number
             try:
                 value = plain(value)
             except Ambiguous as error:
                 raise Ambiguous(f"{name}: {error}") from None
             except ValueError:
-                return _not_plain(name, str(value), spelled)
+                return _parse_formatted(name, str(value), parse_formatted)
         if not 0 <= value < inf:
-            raise ValueError(f"{name}: {text[:SHOWN]!r} is not a finite number of at least 0")
+            raise ValueError(f"{name}: {text[:QUOTED_CHARS_MAX]!r} is not a finite number of at least 0")
         return inf if timed and value >= NEVER else value * factor
 
     return read
 
 
-def _plain_reader(name: str, column: Column, said: Findings, separator: str) -> Callable[[str], float]:
+def _plain_reader(name: str, column: Column, findings: Findings, separator: str) -> Callable[[str], float]:
     """Return what reads most numbers of a column; ValueError where there is more to a text."""
-    if said.decimal == "," or column.unit == "date" or column.form:
+    if findings.decimal == "," or column.unit == "date" or column.form:
         return _never_plain
-    if not said.decimal and (separator != "," or UNITS[name] is COUNTS):
-        return partial(_with_doubt, name, said)
+    if not findings.decimal and (separator != "," or UNITS[name] is COUNTS):
+        return partial(_parse_checked_float, name, findings)
     return float
 
 
-def _not_plain(name: str, text: str, spelled: Callable[[str], float]) -> float:
+def _parse_formatted(name: str, text: str, parse_formatted: Callable[[str], float]) -> float:
     """Return what a text means that is no plain number; ValueError names the field."""
     try:
-        value = spelled(text)
+        value = parse_formatted(text)
     except Ambiguous as error:
         raise Ambiguous(f"{name}: {error}") from None
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if value < 0:
-        raise ValueError(f"{name}: {text[:SHOWN]!r} must not be negative")
+        raise ValueError(f"{name}: {text[:QUOTED_CHARS_MAX]!r} must not be negative")
     return value
 
 
 def _split_unit(text: str, units: dict[str, float]) -> tuple[str, float]:
     """Return a number without the unit behind it, and the unit's factor: 0 where there is none."""
     match = _WITH_UNIT.fullmatch(text)
-    factor = units.get(SHORT.get(match[2], match[2]), 0.0) if match else 0.0
+    factor = units.get(UNIT_SUFFIXES.get(match[2], match[2]), 0.0) if match else 0.0
     return (match[1], factor) if match and factor else (text, 0.0)
 
 
@@ -416,77 +437,80 @@ def _never_plain(text: str) -> float:
     raise ValueError(text)
 
 
-def _with_doubt(name: str, said: Findings, text: str) -> float:
+def _parse_checked_float(name: str, findings: Findings, text: str) -> float:
     """As `float` has it, though a point may stand between thousands where commas don't separate columns."""
     if GROUPED.fullmatch(text):
-        if said.points_in_dates or UNITS[name] is COUNTS:
+        if findings.points_in_dates or UNITS[name] is COUNTS:
             both = f"{text.replace('.', '')} or {float(text):g}"
             raise Ambiguous(
                 f'{text!r} could mean {both}; set the decimal separator in the mapping, such as decimal = ","'
             )
-        said.assume(
+        findings.assume(
             f'{name}: periods are read as decimal points; set decimal = "," in the mapping to change this', text
         )
     return float(text)
 
 
-class _Visits:
+class _TaskParser:
     """Rows that are tasks; of rows with the same `id` and beginning, the first counts."""
 
-    def __init__(self, values: _Values) -> None:
+    def __init__(self, values: _FieldReaders) -> None:
         self._values = values
         self._seen: set[tuple[object, ...]] = set()
         self._named = bool(values.id) and min(values.id) >= 0
 
-    def take(self, row: Row) -> Visit | None:
+    def parse_row(self, row: Row) -> Visit | None:
         visit = self._values.visit(row)
         if self._named:
-            key = (*(row[place] for place in self._values.id), visit.arrive_s)
+            key = (*(row[index] for index in self._values.id), visit.arrive_s)
             if key in self._seen:
-                self._values.said.leave_out(TWICE)
+                self._values.findings.leave_out(DUPLICATE)
                 return None
             self._seen.add(key)
         return visit
 
 
-class _Events:
+class _EventParser:
     """Rows that are beginnings or ends; what never ended stays."""
 
-    def __init__(self, values: _Values, event: Events) -> None:
+    def __init__(self, values: _FieldReaders, event: Events) -> None:
         assert values.time is not None
         assert values.event is not None
-        self._values, self._time, self._place = values, values.time, values.event
-        self._arrive, self._leave = frozenset(map(kind_of, event.arrive)), frozenset(map(kind_of, event.leave))
+        self._values, self._time, self._event_column = values, values.time, values.event
+        self._arrive, self._leave = (
+            frozenset(map(normalize_category, event.arrive)),
+            frozenset(map(normalize_category, event.leave)),
+        )
         self._begun: dict[tuple[str, ...], tuple[float, Demand]] = {}
 
-    def take(self, row: Row) -> Visit | None:
+    def parse_row(self, row: Row) -> Visit | None:
         """Return the task that ends with this row."""
-        kind = kind_of(row[self._place])
+        kind = normalize_category(row[self._event_column])
         if kind in self._arrive:
             self._begin(row)
         elif kind in self._leave:
             began = self._begun.pop(self._key(row), None)
             if began is not None:
                 return Visit(began[0], max(began[0], self._time(row)), began[1])
-            self._values.said.leave_out("end event without an earlier start; are the rows in chronological order?")
+            self._values.findings.leave_out("end event without an earlier start; are the rows in chronological order?")
         return None
 
     def _begin(self, row: Row) -> None:
         key = self._key(row)
         if key in self._begun:
-            self._values.said.leave_out("start event of a task that is already running")
+            self._values.findings.leave_out("start event of a task that is already running")
             return
         now_s = self._time(row)
         if not isfinite(now_s):
             raise ValueError("time: the value is empty or after the end of the trace")
         if len(self._begun) >= OPEN_EVENTS_MAX:
-            raise BadTrace(self._values.said.path, f"more than {OPEN_EVENTS_MAX} tasks run concurrently")
+            raise BadTrace(self._values.findings.path, f"more than {OPEN_EVENTS_MAX} tasks run concurrently")
         self._begun[key] = (now_s, self._values.demand(row))
 
     def _key(self, row: Row) -> tuple[str, ...]:
-        return tuple([row[place] for place in self._values.id])
+        return tuple([row[index] for index in self._values.id])
 
-    def stay(self) -> Iterator[Visit]:
+    def unfinished(self) -> Iterator[Visit]:
         return (Visit(began_s, inf, demand) for began_s, demand in self._begun.values())
 
 
@@ -494,37 +518,39 @@ JOB_IDS = frozenset(("job", "jobid", "jobidraw", "jobnumber", "id"))
 """Names of columns that tell jobs apart: where there is one, a row that stands in a file twice is one job."""
 
 
-class _Jobs:
-    def __init__(self, values: _Values, mapping: Mapping, names: Sequence[str]) -> None:
+class _JobParser:
+    def __init__(self, values: _FieldReaders, mapping: Mapping, names: Sequence[str]) -> None:
         assert values.submit is not None
         assert values.processors is not None
         self._submit, self._processors = values.submit, values.processors
         self._values, self._mapping = values, mapping
-        self._numbered = any(plain_name(name) in JOB_IDS for name in names)
+        self._numbered = any(normalize_name(name) in JOB_IDS for name in names)
         self._users: dict[str, int] = {}
         self._count = 0
 
-    def take(self, row: Row) -> JobRow | None:
+    def parse_row(self, row: Row) -> JobRow | None:
         values = self._values
-        submit_s, asked = self._submit(row), self._processors(row)
+        submit_s, requested = self._submit(row), self._processors(row)
         start_s = values.start(row) if values.start else inf
-        run_s = values.run(row) if values.run else self._between(row, start_s)
+        run_s = values.run(row) if values.run else self._duration_s(row, start_s)
         if not isfinite(submit_s):
             raise ValueError("submit: the value is empty or after the end of the trace")
-        if isfinite(asked) and asked > AMOUNT_MAX:
-            raise ValueError(f"processors: {asked:g} is too large")
-        if not 0 < run_s < inf or asked == inf:
-            values.said.leave_out("never ran" if values.run else "never ran, or has not finished")
+        if isfinite(requested) and requested > AMOUNT_MAX:
+            raise ValueError(f"processors: {requested:g} is too large")
+        if not 0 < run_s < inf or requested == inf:
+            values.findings.leave_out("never ran" if values.run else "never ran, or has not finished")
             return None
-        if not asked:
+        if not requested:
             assert self._mapping.processors is not None
-            values.said.leave_out(f"ran without using the simulated resource: {self._mapping.processors.column!r} is 0")
+            values.findings.leave_out(
+                f"ran without using the simulated resource: {self._mapping.processors.column!r} is 0"
+            )
             return None
-        need = values.whole("processors", asked)
+        need = values.round_up("processors", requested)
         estimate_s = values.estimate(row) if values.estimate else inf
         estimated = 0 < estimate_s < inf
-        place = values.user
-        user = self._users.setdefault(row[place].strip(), len(self._users) + 1) if place is not None else -1
+        index = values.user
+        user = self._users.setdefault(row[index].strip(), len(self._users) + 1) if index is not None else -1
         self._count += 1
         job = Job(self._count, submit_s, run_s, max(estimate_s, run_s) if estimated else run_s, need, user)
         began_s = start_s if isfinite(start_s) else None
@@ -534,12 +560,12 @@ class _Jobs:
         values = self._values
         if values.user is None:
             return None
-        account, partition = (row[place].strip() if place >= 0 else "" for place in (values.account, values.partition))
+        account, partition = (row[index].strip() if index >= 0 else "" for index in (values.account, values.partition))
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
         memory_mib, gpus, nodes = (ceil(amount) if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
         return Details(row[values.user].strip(), account, partition, memory_mib, gpus, nodes)
 
-    def _between(self, row: Row, start_s: float) -> float:
+    def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None
         end_s = self._values.end(row)
         if isfinite(start_s) and end_s < start_s:
@@ -549,5 +575,5 @@ class _Jobs:
     def _key(self, row: Row, submit_s: float, start_s: float) -> Hashable:
         """Return what rows about one run of a job have in common."""
         if self._values.id and min(self._values.id) >= 0:
-            return (*(row[place].strip() for place in self._values.id), submit_s, start_s)
+            return (*(row[index].strip() for index in self._values.id), submit_s, start_s)
         return tuple(row) if self._numbered else self._count

@@ -15,9 +15,9 @@ from typing import TypeVar
 
 from sim.replay.nodes import WHOLE_MILLI, Demand, NodeSpec
 from sim.replay.tasks import Visit
-from sim.tables import Row, open_table, with_any_decimal
+from sim.tables import Row, open_table, read_with_format_detection
 from sim.text_files import Findings
-from sim.values import doubt_amounts
+from sim.values import warn_about_units
 
 AMOUNT_MAX = 1 << 50
 NODE_COLUMNS = ("sn", "cpu_milli", "memory_mib", "gpu", "model")
@@ -26,23 +26,25 @@ TIME_COLUMNS = ("creation_time", "deletion_time")
 OPTIONAL_COLUMNS = ("gpu", "model", "num_gpu", "gpu_milli", "gpu_spec")
 GPUS_MAX = 64
 
-Made = TypeVar("Made")
+Parsed = TypeVar("Parsed")
 
 
 def read_nodes(path: str | Path, strict: bool = False) -> tuple[list[NodeSpec], Findings]:
     """Read a node list; raises BadTrace for what is none, and with `strict` for the first bad line."""
-    said = Findings(path, strict)
-    nodes = _read(said, NODE_COLUMNS, lambda: lambda row: _node(row, said))
-    doubt_amounts("node", max(each.cpu_milli for each in nodes), max(each.memory_mib for each in nodes), said.assume)
-    return nodes, said
+    findings = Findings(path, strict)
+    nodes = _read(findings, NODE_COLUMNS, lambda: lambda row: _node(row, findings))
+    warn_about_units(
+        "node", max(each.cpu_milli for each in nodes), max(each.memory_mib for each in nodes), findings.assume
+    )
+    return nodes, findings
 
 
 def read_pods(path: str | Path, strict: bool = False) -> tuple[list[Demand], Findings]:
     """Read a pod list in its order; raises BadTrace for what is none, and with `strict` for the first bad line."""
-    said = Findings(path, strict)
-    demands = _read(said, POD_COLUMNS, lambda: _Pods(said).demand)
-    doubt_demands(demands, said)
-    return demands, said
+    findings = Findings(path, strict)
+    demands = _read(findings, POD_COLUMNS, lambda: _PodParser(findings).demand)
+    warn_about_demand_units(demands, findings)
+    return demands, findings
 
 
 def read_visits(path: str | Path, strict: bool = False) -> tuple[list[Visit], Findings]:
@@ -50,56 +52,60 @@ def read_visits(path: str | Path, strict: bool = False) -> tuple[list[Visit], Fi
 
     A pod without a deletion time stays.
     """
-    said = Findings(path, strict)
-    visits = _read(said, (*POD_COLUMNS, *TIME_COLUMNS), lambda: _Pods(said).visit)
+    findings = Findings(path, strict)
+    visits = _read(findings, (*POD_COLUMNS, *TIME_COLUMNS), lambda: _PodParser(findings).visit)
     visits.sort(key=itemgetter(0))
-    said.hear_last(visits[-1].arrive_s)
-    doubt_demands((each.demand for each in visits), said)
-    return visits, said
+    findings.hear_last(visits[-1].arrive_s)
+    warn_about_demand_units((each.demand for each in visits), findings)
+    return visits, findings
 
 
-def doubt_demands(demands: Iterable[Demand], said: Findings) -> None:
+def warn_about_demand_units(demands: Iterable[Demand], findings: Findings) -> None:
     """Tell of amounts that look as if they were in another unit."""
     shapes = set(demands)
-    doubt_amounts("task", max(each.cpu_milli for each in shapes), max(each.memory_mib for each in shapes), said.assume)
+    warn_about_units(
+        "task", max(each.cpu_milli for each in shapes), max(each.memory_mib for each in shapes), findings.assume
+    )
 
 
-def _read(said: Findings, columns: Sequence[str], maker: Callable[[], Callable[[Row], Made]]) -> list[Made]:
+def _read(
+    findings: Findings, columns: Sequence[str], make_parser: Callable[[], Callable[[Row], Parsed]]
+) -> list[Parsed]:
     """Read rows of the named columns, in that order."""
 
-    def read() -> list[Made]:
-        make = maker()
-        with open_table(said, {name: (name,) for name in columns}, OPTIONAL_COLUMNS) as table:
+    def read() -> list[Parsed]:
+        parse = make_parser()
+        with open_table(findings, {name: (name,) for name in columns}, OPTIONAL_COLUMNS) as table:
             # One more, empty, stands at the end of each row for the columns that are not there.
-            pick = itemgetter(*table.places.values())
-            return table.read(lambda row: make(pick([*row, ""])))
+            pick = itemgetter(*table.columns.values())
+            return table.read(lambda row: parse(pick([*row, ""])))
 
-    return with_any_decimal(said, read) or said.refuse("no valid rows found")
+    return read_with_format_detection(findings, read) or findings.refuse("no valid rows found")
 
 
-def _node(row: Row, said: Findings) -> NodeSpec:
+def _node(row: Row, findings: Findings) -> NodeSpec:
     name, cpu, memory, gpus, model = row
-    count = _amount("gpu", gpus, said)
+    count = _amount("gpu", gpus, findings)
     if count > GPUS_MAX:
         raise ValueError(f"gpu: {count} exceeds the limit of {GPUS_MAX}")
-    amounts = _amount("cpu_milli", cpu, said), _amount("memory_mib", memory, said)
+    amounts = _amount("cpu_milli", cpu, findings), _amount("memory_mib", memory, findings)
     return NodeSpec(name.strip(), *amounts, count, model.strip())
 
 
-class _Pods:
+class _PodParser:
     """Makes demands; equal rows share one, for a million pods have few shapes."""
 
-    def __init__(self, said: Findings) -> None:
-        self._said = said
-        self._time_s = said.time_s
-        self._assume = said.assume
-        self._known: dict[Row, Demand] = {}
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._time_s = findings.time_s
+        self._assume = findings.assume
+        self._cache: dict[Row, Demand] = {}
 
     def demand(self, row: Row) -> Demand:
-        known = self._known.get(row)
-        if known is None:
-            known = self._known[row] = self._demand(*row)
-        return known
+        cached = self._cache.get(row)
+        if cached is None:
+            cached = self._cache[row] = self._demand(*row)
+        return cached
 
     def visit(self, row: Row) -> Visit:
         demand = self.demand(row[: len(POD_COLUMNS)])
@@ -110,23 +116,23 @@ class _Pods:
         return Visit(arrive_s, leave_s, demand)
 
     def _demand(self, cpu: str, memory: str, gpus: str, share: str, spec: str) -> Demand:
-        count, milli = _amount("num_gpu", gpus, self._said), _amount("gpu_milli", share, self._said)
+        count, milli = _amount("num_gpu", gpus, self._findings), _amount("gpu_milli", share, self._findings)
         if count and not share.strip():
             self._assume("tasks without gpu_milli use whole GPUs")
             milli = WHOLE_MILLI
         if count and not 1 <= milli <= WHOLE_MILLI:
             raise ValueError(f"gpu_milli: {milli} is not between 1 and {WHOLE_MILLI}")
         models = tuple(filter(None, map(str.strip, spec.split("|"))))
-        amounts = _amount("cpu_milli", cpu, self._said), _amount("memory_mib", memory, self._said)
+        amounts = _amount("cpu_milli", cpu, self._findings), _amount("memory_mib", memory, self._findings)
         return Demand(*amounts, count, milli if count else 0, models)
 
 
-def _amount(name: str, text: str, said: Findings) -> int:
+def _amount(name: str, text: str, findings: Findings) -> int:
     """Return a whole amount; an empty text is none where the column may be left out."""
     if name in OPTIONAL_COLUMNS and not text.strip():
         return 0
     try:
-        amount = said.whole(text)
+        amount = findings.whole(text)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if not 0 <= amount <= AMOUNT_MAX:

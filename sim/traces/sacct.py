@@ -28,10 +28,10 @@ from pathlib import Path
 from sim.errors import BadTrace
 from sim.replay.workload import Details, Job
 from sim.tables import Row as Cells
-from sim.tables import Table, open_table, plain_name, with_any_decimal
+from sim.tables import Table, normalize_name, open_table, read_with_format_detection
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace, Row, RowMaker, batch_trace, once, ran_of, with_details
-from sim.values import DIGITS_MAX, NO_END, NO_ZONE, SHOWN, span_s
+from sim.traces.batch_trace import BatchTrace, Row, RowBuilder, actual_runs, batch_trace, deduplicate, with_details
+from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
 SUNDAY = 6
@@ -53,7 +53,9 @@ COLUMNS = {
 }
 OPTIONAL = ("limit", "user", "start", "account", "partition", "resources", "memory", "nodes")
 ALLOCATED = COLUMNS["need"][:3]
-BESIDE = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(COLUMNS["job"])
+SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(
+    COLUMNS["job"]
+)
 """What sacct prints beside job ids; other programs write tables with these, too."""
 ADVICE = "; run sacct with --parsable2 and without --noheader"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
@@ -62,16 +64,18 @@ _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
 _SIZE = r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)"
 _MEMORY = re.compile(rf"(?:^|,)mem={_SIZE}()(?=,|$)")
-_ASKED_MEMORY = re.compile(rf"{_SIZE}([nc]?)")
+_REQUESTED_MEMORY = re.compile(rf"{_SIZE}([nc]?)")
 _MIB = {"K": 2**-10, "": 1.0, "M": 1.0, "G": 2.0**10, "T": 2.0**20, "P": 2.0**30}
 
 
-def looks_like(begins: Sequence[str]) -> bool:
+def matches_format(head: Sequence[str]) -> bool:
     """Whether a file that begins with these lines is of sacct, if only of one that printed it for people."""
     jobs = set(COLUMNS["job"])
-    lines = [line for line in begins if line[:1] not in ";#"]
-    cells = (re.split(between, line) for line in lines for between in (r"[|,;\t]", r"\s+"))
-    return any(jobs & names and BESIDE & names for names in (set(map(plain_name, each)) for each in cells))
+    lines = [line for line in head if line[:1] not in ";#"]
+    cells = (re.split(separator, line) for line in lines for separator in (r"[|,;\t]", r"\s+"))
+    return any(
+        jobs & names and SIGNATURE_COLUMNS & names for names in (set(map(normalize_name, each)) for each in cells)
+    )
 
 
 def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> BatchTrace:
@@ -79,102 +83,106 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
 
     Raises BadTrace for a file that cannot be read or holds no job that ran; with `strict` for the first bad line too.
     """
-    said = Findings(path, strict)
+    findings = Findings(path, strict)
 
     def read(decimal_ids: bool = False) -> list[Row]:
-        with open_table(said, COLUMNS, OPTIONAL, advice=ADVICE) as table:
-            reader = _Reader(said, table, decimal_ids)
-            rows = table.read(reader.take)
+        with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
+            reader = _Reader(findings, table, decimal_ids)
+            rows = table.read(reader.parse_row)
         if reader.steps and not rows and reader.steps == reader.decimals:
-            said.assume("all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps")
+            findings.assume(
+                "all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps"
+            )
             return read(decimal_ids=True)
         if reader.steps and not rows:
-            said.leave_out("job steps, whose IDs contain a period", reader.steps)
+            findings.leave_out("job steps, whose IDs contain a period", reader.steps)
         return rows
 
-    rows = once(said, with_any_decimal(said, read))
-    jobs, ran = [row.job for row in rows], [] if processors else ran_of(rows)
-    if NO_ZONE in said.assumed:
-        jobs = list(_on_one_clock(jobs, said))
-    return with_details(batch_trace(said, jobs, processors, ran), rows)
+    rows = deduplicate(findings, read_with_format_detection(findings, read))
+    jobs, ran = [row.job for row in rows], [] if processors else actual_runs(rows)
+    if NO_ZONE in findings.assumed:
+        jobs = list(_correct_for_dst(jobs, findings))
+    return with_details(batch_trace(findings, jobs, processors, ran), rows)
 
 
 class _Reader:
     """Makes jobs of rows; `steps` counts rows about parts of jobs, `decimals` those that may be jobs whose ids pandas
     or a spreadsheet wrote as 100.0, and are with `decimal_ids`."""
 
-    def __init__(self, said: Findings, table: Table, decimal_ids: bool) -> None:
-        self._said = said
+    def __init__(self, findings: Findings, table: Table, decimal_ids: bool) -> None:
+        self._findings = findings
         self._names = table.names
-        self._places = table.places
-        self._rows = RowMaker()
+        self._columns = table.columns
+        self._rows = RowBuilder()
         self.steps = self.decimals = 0
         self._decimal_ids = decimal_ids
-        self._by_end = plain_name(table.names[table.places["run"]]) == "end"
-        if self._by_end and table.places["start"] < 0:
-            raise BadTrace(said.path, "no column 'elapsed', and column 'end' requires column 'start'")
-        if plain_name(table.names[table.places["need"]]) not in ALLOCATED:
-            said.assume("there is no AllocCPUS column, so jobs are assumed to have received their requested CPUs")
+        self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
+        if self._by_end and table.columns["start"] < 0:
+            raise BadTrace(findings.path, "no column 'elapsed', and column 'end' requires column 'start'")
+        if normalize_name(table.names[table.columns["need"]]) not in ALLOCATED:
+            findings.assume("there is no AllocCPUS column, so jobs are assumed to have received their requested CPUs")
 
-    def take(self, row: Cells) -> Row | None:
-        places = self._places
+    def parse_row(self, row: Cells) -> Row | None:
+        columns = self._columns
         if len(row) != len(self._names):
             self._check_width(row)
-        if "." in row[places["job"]] and not self._decimal_ids:
+        if "." in row[columns["job"]] and not self._decimal_ids:
             self.steps += 1
-            self.decimals += row[places["job"]].strip().endswith(".0")
+            self.decimals += row[columns["job"]].strip().endswith(".0")
             return None
         run_s = self._ran_s(row)
-        need = self._cpus(row[places["need"]].strip()) or self._cpus(row[places["asked"]].strip())
+        need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["asked"]].strip())
         if run_s <= 0 or need <= 0:
             never = "never ran, or has not finished" if self._by_end else "never ran"
-            self._said.leave_out("no processors" if run_s > 0 else never)
+            self._findings.leave_out("no processors" if run_s > 0 else never)
             return None
-        limit_s = self._limit_s(row[places["limit"]].strip()) if places["limit"] >= 0 else 0
-        submit_s = self._time_s(row[places["submit"]].strip())
+        limit_s = self._limit_s(row[columns["limit"]].strip()) if columns["limit"] >= 0 else 0
+        submit_s = self._time_s(row[columns["submit"]].strip())
         start_s = self._start_s(row)
         details = self._details(row, need)
-        return self._rows.make(row[places["job"]].strip(), details, submit_s, start_s, run_s, limit_s, need)
+        return self._rows.make(row[columns["job"]].strip(), details, submit_s, start_s, run_s, limit_s, need)
 
     def _details(self, row: Cells, need: int) -> Details:
         """Whose it is, and what it had beside processors."""
         user, account, partitions, resources, memory, nodes = (
-            row[self._places[name]].strip() if self._places[name] >= 0 else ""
+            row[self._columns[name]].strip() if self._columns[name] >= 0 else ""
             for name in ("user", "account", "partition", "resources", "memory", "nodes")
         )
-        known = _NODES.search(resources)
-        count = int(known[1]) if known else int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
+        nodes_match = _NODES.search(resources)
+        count = (
+            int(nodes_match[1]) if nodes_match else int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
+        )
         gpus = {kind: int(number) for kind, number in _GPUS.findall(resources)}
-        had_gpus = gpus.get("") or sum(gpus.values())
-        had = _MEMORY.search(resources) or _ASKED_MEMORY.fullmatch(memory)
-        memory_mib = _memory_mib(had, need, count) if had else 0
+        gpu_count = gpus.get("") or sum(gpus.values())
+        memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
+        memory_mib = _memory_mib(memory_match, need, count) if memory_match else 0
         licences = tuple((name, int(number)) for name, number in _LICENCES.findall(resources))
-        return Details(user, account, partitions.partition(",")[0], memory_mib, had_gpus, count, licences)
+        return Details(user, account, partitions.partition(",")[0], memory_mib, gpu_count, count, licences)
 
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)
         if len(row) < width or any(row[width:]):
-            why = " (if a job name contains the separator, omit JobName)" if len(row) > width else ""
-            raise ValueError(f"the row has {len(row)} columns, but the header has {width}{why}")
+            hint = " (if a job name contains the separator, omit JobName)" if len(row) > width else ""
+            raise ValueError(f"the row has {len(row)} columns, but the header has {width}{hint}")
 
     def _ran_s(self, row: Cells) -> int:
         """How long a job ran; without a column for it, from its start to its end."""
-        text = row[self._places["run"]].strip()
+        text = row[self._columns["run"]].strip()
         if not self._by_end:
             return self._seconds(text)
-        start = row[self._places["start"]].strip()
-        if NO_END.intersection((start.casefold(), text.casefold())):
+        start = row[self._columns["start"]].strip()
+        if MISSING_TIMES.intersection((start.casefold(), text.casefold())):
             return 0
         return self._time_s(text) - self._time_s(start)
 
     def _start_s(self, row: Cells) -> int | None:
-        start = row[self._places["start"]].strip() if self._places["start"] >= 0 else ""
-        return None if start.casefold() in NO_END else self._time_s(start)
+        start = row[self._columns["start"]].strip() if self._columns["start"] >= 0 else ""
+        return None if start.casefold() in MISSING_TIMES else self._time_s(start)
 
     def _count_of(self, text: str) -> int:
-        count = self._said.whole(text)
+        count = self._findings.whole(text)
         if not 0 <= count < 10**DIGITS_MAX:
-            raise ValueError(f"{text[:SHOWN]!r} is negative or too large")
+            raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is negative or too large")
         return count
 
     def _cpus(self, text: str) -> int:
@@ -185,15 +193,15 @@ class _Reader:
         try:
             return self._count_of(text)
         except ValueError:
-            raise ValueError(f"{text[:SHOWN]!r} is not a number of CPUs") from None
+            raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a number of CPUs") from None
 
     def _seconds(self, text: str) -> int:
         """`ElapsedRaw` (seconds) or `Elapsed` ([days-]hours:minutes:seconds)."""
-        return self._count_of(text) if text[:1].isdigit() and ":" not in text else span_s(text)
+        return self._count_of(text) if text[:1].isdigit() and ":" not in text else parse_duration_s(text)
 
     def _limit_s(self, text: str) -> int:
         """`TimelimitRaw` (minutes) or `Timelimit`; 0 where there is none."""
-        if text.casefold() in NO_END:
+        if text.casefold() in MISSING_TIMES:
             return 0
         return self._seconds(text) * (1 if ":" in text else 60)
 
@@ -201,7 +209,7 @@ class _Reader:
         """A date, or seconds (as SLURM_TIME_FORMAT=%s prints)."""
         if text.removesuffix(".0").isdigit():
             return self._count_of(text)
-        return int(self._said.moment_s(text))
+        return int(self._findings.moment_s(text))
 
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:
@@ -210,20 +218,20 @@ def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:
     return ceil(float(match[1]) * _MIB[match[2]] * times)
 
 
-def _on_one_clock(jobs: Iterable[Job], said: Findings) -> Iterator[Job]:
+def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
     """Where local times fall while job numbers rise, in an hour that clocks repeat, what follows is an hour later."""
     before, late_s, repeated = None, 0, -1.0
     for job in jobs:
         if before is not None and before.id < job.id and before.submit_s > job.submit_s:
             hour = job.submit_s // HOUR_S
-            if hour == before.submit_s // HOUR_S != repeated and _clocks_repeat(job.submit_s):
-                said.assume(f"the clock was set back by an hour before job {job.id} was submitted")
+            if hour == before.submit_s // HOUR_S != repeated and _can_be_dst_end(job.submit_s):
+                findings.assume(f"the clock was set back by an hour before job {job.id} was submitted")
                 late_s, repeated = late_s + HOUR_S, hour
         before = job
         yield job._replace(submit_s=job.submit_s + late_s) if late_s else job
 
 
-def _clocks_repeat(local_s: float) -> bool:
+def _can_be_dst_end(local_s: float) -> bool:
     """Whether summer time may end in this hour: on a Sunday before four, in spring or autumn."""
     when = datetime.fromtimestamp(local_s, UTC)
     return when.weekday() == SUNDAY and when.hour < 4 and when.month in (3, 4, 10, 11)

@@ -23,19 +23,19 @@ from pathlib import Path
 from typing import IO
 
 from sim.errors import BadTrace
-from sim.replay.workload import Job, Workload, most_at_once
+from sim.replay.workload import Job, Workload, peak_processors
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import TWICE, BatchTrace, tell_unestimated
-from sim.values import SHOWN, DecimalComma
-from sim.values import number as read_number
+from sim.traces.batch_trace import DUPLICATE, BatchTrace, warn_about_missing_estimates
+from sim.values import QUOTED_CHARS_MAX, DecimalComma
+from sim.values import parse_number as read_number
 
 FIELDS = 18
 LINES_MAX = 10_000_000
-LINES_A_WRITE = 10_000
+LINES_PER_WRITE = 10_000
 COMPLETED, CANCELLED = 1, 5
-OWN = [";", "Computer:", "fofoca"]
+FOFOCA_HEADER = [";", "Computer:", "fofoca"]
 """In what `fofoca history` writes. Its first version named the largest job as the machine's size."""
-PARTS = frozenset(("2", "3", "4"))
+PARTIAL_STATUSES = frozenset(("2", "3", "4"))
 """The status of what ran of a job between being swapped out: to be continued, the last that completed, or failed."""
 MACHINE = re.compile(r";\s*Max(Procs|Nodes)\s*:\s*(\d{1,3}(?:[ ,.']\d{3})+(?!\d)|\d+)", re.IGNORECASE)
 
@@ -57,13 +57,13 @@ class _Reader:
         self.path = path
         self.processors = processors
         self.nodes = 0
-        self.take = self._strong if strong else self._at_its_word
+        self.take = self._strong if strong else self._unfiltered
         self.workload = Workload(Path(path).name)
         self.bad = Findings(path, strict)
         self.left_out_ids: list[int] = []
         self.parts: list[tuple[int, str]] = []
-        self.own = False
-        self.barred = False
+        self.is_fofoca_history = False
+        self.has_pipes = False
         self.ran: list[tuple[float, float, int]] = []
         self.unestimated = 0
 
@@ -74,7 +74,7 @@ class _Reader:
         for number, line in enumerate(islice(lines, LINES_MAX + 1), 1):
             fields = line.split()
             try:
-                if fields[10] in PARTS and line[0] != ";":
+                if fields[10] in PARTIAL_STATUSES and line[0] != ";":
                     self.parts.append((number, line))
                     continue
                 job = take(
@@ -82,14 +82,14 @@ class _Reader:
                     int(fields[7]), int(fields[8]), int(fields[11]), len(fields),
                 )  # fmt: skip
             except (ValueError, IndexError):
-                job = self._slowly(number, line, fields)
+                job = self._parse_slow(number, line, fields)
             if job is not None:
                 append(job)
         if number > LINES_MAX:
             raise BadTrace(self.path, f"the file has more than {LINES_MAX} lines")
-        self._take_parts()
+        self._add_partial_records()
 
-    def _take_parts(self) -> None:
+    def _add_partial_records(self) -> None:
         """Parts of jobs that were swapped out count where no line stands for the whole job."""
         if len(set(self.workload.ids)) < len(self.workload):
             self._drop_repeated()
@@ -98,20 +98,20 @@ class _Reader:
             fields = line.split()
             if fields[0].isdigit() and int(fields[0]) in wholes:
                 self.bad.leave_out("partial records of jobs that also have a summary line")
-            elif (job := self._slowly(number, line, fields)) is not None:
+            elif (job := self._parse_slow(number, line, fields)) is not None:
                 self.workload.append(job)
 
     def result(self) -> BatchTrace:
         if not self.workload:
             hint = (
                 "if this is sacct output, run sacct without --noheader"
-                if self.barred
+                if self.has_pipes
                 else "if this is CSV and not SWF, add --mapping"
             )
             self.bad.refuse("no runnable job found", hint if self.bad.count else "")
         self.bad.good = len(self.workload) + len(self.left_out_ids)
-        tell_unestimated(self.bad, self.unestimated, len(self.workload))
-        in_use = most_at_once(self.ran)
+        warn_about_missing_estimates(self.bad, self.unestimated, len(self.workload))
+        in_use = peak_processors(self.ran)
         if in_use > self.processors:
             self.bad.assume(
                 f"the header specifies {self.processors} processors, but {in_use} were in use at once, so {in_use} are "
@@ -126,12 +126,12 @@ class _Reader:
         """Of equal lines, as joined files may have them, one counts."""
         jobs = dict.fromkeys(self.workload)
         if len(jobs) < len(self.workload):
-            self.bad.leave_out(TWICE, len(self.workload) - len(jobs))
+            self.bad.leave_out(DUPLICATE, len(self.workload) - len(jobs))
             self.workload = Workload(self.workload.name)
             for job in jobs:
                 self.workload.append(job)
 
-    def _slowly(self, number: int, line: str, fields: list[str]) -> Job | None:
+    def _parse_slow(self, number: int, line: str, fields: list[str]) -> Job | None:
         """What is no line of integers: a comment, nothing, times with fractions, or a bad line."""
         if not fields:
             return None
@@ -140,21 +140,21 @@ class _Reader:
             return None
         if len(fields) == 1:
             fields = re.split(r"[,;]", line.strip().rstrip(",;").replace('"', ""))  # as a spreadsheet saves it
-            self.barred = self.barred or "|" in line
+            self.has_pipes = self.has_pipes or "|" in line
         try:
             self._machine(len(fields))
-            submit_s, run_s, requested_s = [_number(fields[place]) for place in (1, 3, 8)]
-            job, allocated, requested, user = [int(_number(fields[place])) for place in (0, 4, 7, 11)]
+            submit_s, run_s, requested_s = [_number(fields[index]) for index in (1, 3, 8)]
+            job, allocated, requested, user = [int(_number(fields[index])) for index in (0, 4, 7, 11)]
         except ValueError as error:
             self.bad.add(number, str(error), bool(self.workload))
             return None
-        if self.own:
+        if self.is_fofoca_history:
             start_s = submit_s + _number(fields[2])
             self.ran.append((start_s, start_s + run_s, allocated))
         return self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
 
     def _header(self, line: str) -> None:
-        self.own = self.own or (line.split() == OWN and not self.processors)
+        self.is_fofoca_history = self.is_fofoca_history or (line.split() == FOFOCA_HEADER and not self.processors)
         match = MACHINE.match(line)
         if match and match[1].lower() == "procs":
             self.processors = self.processors or int(re.sub(r"\D", "", match[2]))
@@ -166,30 +166,30 @@ class _Reader:
     ) -> Job | None:
         machine = self._machine(n)
         if allocated > machine or requested > machine:
-            self._leave("request exceeds the cluster's processors", job)
+            self._skip_job("request exceeds the cluster's processors", job)
             return None
         need = requested if requested > 0 else allocated
         if need <= 0 or run_s <= 0 or limit_s <= 0 or submit_s < 0:
-            self._leave("strong filter", job)
+            self._skip_job("strong filter", job)
             return None
         return Job(job, submit_s, run_s if run_s < limit_s else limit_s, limit_s, need, user)
 
-    def _at_its_word(
+    def _unfiltered(
         self, job: int, submit_s: float, run_s: float, allocated: int, requested: int, limit_s: float, user: int, n: int
     ) -> Job | None:
         machine = self._machine(n)
         need = requested if requested > 0 else allocated
         if need <= 0:
-            self._leave("no processors", job)
+            self._skip_job("no processors", job)
             return None
         if run_s < 0:
-            self._leave("no run time", job)
+            self._skip_job("no run time", job)
             return None
         if submit_s < 0:
-            self._leave("no submit time", job)
+            self._skip_job("no submit time", job)
             return None
         if need > machine:
-            self._leave("request exceeds the cluster's processors", job)
+            self._skip_job("request exceeds the cluster's processors", job)
             return None
         if limit_s <= 0:
             self.unestimated += 1
@@ -206,8 +206,8 @@ class _Reader:
             raise BadTrace(self.path, "the header does not specify the number of processors; add --processors")
         return self.processors
 
-    def _leave(self, why: str, job: int) -> None:
-        self.bad.leave_out(why)
+    def _skip_job(self, reason: str, job: int) -> None:
+        self.bad.leave_out(reason)
         self.left_out_ids.append(job)
 
 
@@ -218,13 +218,13 @@ def _number(text: str) -> float:
         try:
             value = float(text)
         except ValueError:
-            value = _spelled(text)
+            value = _parse_localized(text)
         if not isfinite(value):
-            raise ValueError(f"{text[:SHOWN]!r} is not a finite number of seconds") from None
+            raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a finite number of seconds") from None
         return value
 
 
-def _spelled(text: str) -> float:
+def _parse_localized(text: str) -> float:
     """Where blanks part fields, a comma in one stands before a fraction."""
     try:
         return read_number(text)
@@ -241,7 +241,7 @@ def write_swf(out: IO[str], workload: Workload, processors: int, starts: Iterabl
         lines.append(
             f"{job} {submit_s} {wait_s} {run_s} {need} -1 -1 {need} {estimate_s} -1 {status} {user} -1 -1 -1 -1 -1 -1\n"
         )
-        if len(lines) >= LINES_A_WRITE:
+        if len(lines) >= LINES_PER_WRITE:
             out.writelines(lines)
             lines.clear()
     out.writelines(lines)

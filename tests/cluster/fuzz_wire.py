@@ -16,7 +16,7 @@ import time
 import msgpack
 
 from cluster import BadPacket, Gossip, GossipConfig, Identity, KeyRing, wire
-from cluster.encryption import Opener, Sealer
+from cluster.encryption import Decryptor, Encryptor
 
 KEY = bytes(32)
 SLOW_S = 0.1
@@ -89,20 +89,20 @@ class Target:
         self.machine = Gossip(GossipConfig(), Identity("n0", ("10.0.0.9", 7946), 1), ring, random.Random(seed))
         self.machine.start(0.0)
         self.machine.adopt(0.0, [ALIVE])
-        self.datagrams = Sealer(ring, b"peerpeer", "datagram")
-        self.streams = Sealer(ring, b"peerpeer", "stream")
-        self.opener = Opener(ring, "datagram")
+        self.datagrams = Encryptor(ring, b"peerpeer", "datagram")
+        self.streams = Encryptor(ring, b"peerpeer", "stream")
+        self.opener = Decryptor(ring, "datagram")
         self.now_s = 0.0
 
     def feed(self, data: bytes) -> None:
         """Give one input to everything that reads."""
-        for decode in (wire.decode_datagram, wire.decode_frame, self.opener.open):
+        for decode in (wire.decode_datagram, wire.decode_frame, self.opener.decrypt):
             with contextlib.suppress(BadPacket):
                 decode(data)
         self.now_s += 0.001
         source = ("10.0.0.5", 7946)
-        self.machine.handle_datagram(self.now_s, self.datagrams.seal(1, data), source)
-        self.machine.handle_stream(self.now_s, self.streams.seal(1, data), source)
+        self.machine.handle_datagram(self.now_s, self.datagrams.encrypt(1, data), source)
+        self.machine.handle_stream(self.now_s, self.streams.encrypt(1, data), source)
         self.machine.handle_timer(self.now_s)
 
 

@@ -7,6 +7,6 @@ import pytest
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_hostile_input_brings_out_declared_errors_only(seed: int) -> None:
+def test_fuzzed_input_raises_only_declared_errors(seed: int) -> None:
     script = runpy.run_path(str(Path(__file__).with_name("fuzz_wire.py")))
     assert script["fuzz"](4000, seed) < 5

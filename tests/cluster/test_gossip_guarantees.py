@@ -26,10 +26,10 @@ from sim.kernel import Kernel
 from sim.network import Link, Network
 
 
-def make(count: int, seed: int = 1, link: Link | None = None, config: GossipConfig | None = None) -> GossipWorld:
+def make_world(count: int, seed: int = 1, link: Link | None = None, config: GossipConfig | None = None) -> GossipWorld:
     kernel = Kernel(seed)
     world = GossipWorld(kernel, Network(kernel, link), config or GossipConfig())
-    world.start_formed(count)
+    world.start_converged(count)
     return world
 
 
@@ -41,7 +41,7 @@ def states(world: GossipWorld, name: str) -> set[Status | None]:
 
 def record(world: GossipWorld) -> list[tuple[float, str, object]]:
     log: list[tuple[float, str, object]] = []
-    world.observer = lambda node, what: log.append((world.kernel.now, node.name, what))
+    world.observer = lambda node, event: log.append((world.kernel.now, node.name, event))
     return log
 
 
@@ -53,8 +53,8 @@ def run(world: GossipWorld, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_an_agent_killed_on_a_host_that_answers_is_down_within_two_and_a_half_seconds(seed: int) -> None:
-    world = make(30, seed)
+def test_killed_agent_on_live_host_is_down_within_2_5_seconds(seed: int) -> None:
+    world = make_world(30, seed)
     run(world, 5 + seed / 7)
     world.nodes["n3"].kill()
     run(world, 2.5)
@@ -62,8 +62,8 @@ def test_an_agent_killed_on_a_host_that_answers_is_down_within_two_and_a_half_se
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-def test_small_clusters_find_an_agent_down_too(count: int) -> None:
-    world = make(count)
+def test_small_cluster_detects_down_agent(count: int) -> None:
+    world = make_world(count)
     run(world, 5)
     world.nodes["n1"].kill()
     run(world, 3)
@@ -71,19 +71,19 @@ def test_small_clusters_find_an_agent_down_too(count: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_crashed_host_is_failed_within_seven_seconds_and_never_down(seed: int) -> None:
-    world = make(30, seed)
+def test_crashed_host_is_failed_within_seven_seconds_and_never_down(seed: int) -> None:
+    world = make_world(30, seed)
     log = record(world)
     run(world, 5 + seed / 7)
     world.network.set_host(world.nodes["n3"].address, up=False)
     world.nodes["n3"].kill()
     run(world, 7)
     assert states(world, "n3") == {Status.FAILED}, f"seed {seed}"
-    assert not [what for _, _, what in log if isinstance(what, MemberChanged) and what.new == Status.DOWN]
+    assert not [event for _, _, event in log if isinstance(event, MemberChanged) and event.new == Status.DOWN]
 
 
-def test_a_down_agent_whose_host_dies_as_well_becomes_failed() -> None:
-    world = make(12)
+def test_down_member_becomes_failed_when_its_host_dies() -> None:
+    world = make_world(12)
     run(world, 5)
     world.nodes["n3"].kill()
     run(world, 60)
@@ -93,8 +93,8 @@ def test_a_down_agent_whose_host_dies_as_well_becomes_failed() -> None:
     assert states(world, "n3") == {Status.FAILED}
 
 
-def test_one_nodes_bad_link_to_a_down_member_does_not_make_it_failed() -> None:
-    world = make(12)
+def test_bad_link_does_not_turn_down_member_into_failed() -> None:
+    world = make_world(12)
     run(world, 5)
     down = world.nodes["n3"]
     down.kill()
@@ -111,42 +111,42 @@ def test_one_nodes_bad_link_to_a_down_member_does_not_make_it_failed() -> None:
     assert states(world, "n3") == {Status.DOWN}
 
 
-def test_accusations_of_a_down_member_need_three_accusers() -> None:
-    world = make(12)
+def test_failing_a_down_member_needs_three_accusers() -> None:
+    world = make_world(12)
     run(world, 5)
     down = world.nodes["n3"]
     down.kill()
     run(world, 5)
     for accuser in ("n1", "n2"):
-        world.nodes["n5"].machine._judge.hear(wire.Suspect("n3", 1, 0, accuser, False), accuser)
+        world.nodes["n5"].machine._membership.apply(wire.Suspect("n3", 1, 0, accuser, False), accuser)
     run(world, 120)
     assert states(world, "n3") == {Status.DOWN}
 
 
-def test_a_suspicion_does_not_expire_while_the_accuser_was_stopped() -> None:
-    world = make(5)
+def test_suspicion_does_not_expire_during_local_stall() -> None:
+    world = make_world(5)
     run(world, 2)
     machine = world.nodes["n1"].machine
-    machine._judge.hear(wire.Suspect("n3", 1, 0, "n2", False), "n2")
+    machine._membership.apply(wire.Suspect("n3", 1, 0, "n2", False), "n2")
     late = world.kernel.now + 3600
-    ends = [what for what in machine.handle_timer(late) if isinstance(what, MemberChanged)]
-    assert [what for what in ends if what.new == Status.FAILED] == []
+    failures = [event for event in machine.handle_timer(late) if isinstance(event, MemberChanged)]
+    assert [event for event in failures if event.new == Status.FAILED] == []
     assert machine.member("n3").state == Status.SUSPECT  # type: ignore[union-attr]
     assert machine.next_timer() is not None
     assert machine.next_timer() >= late  # type: ignore[operator]
 
 
-def test_one_nodes_bad_link_to_a_live_member_kills_nobody() -> None:
-    world = make(12)
+def test_bad_link_to_live_member_causes_no_false_failure() -> None:
+    world = make_world(12)
     log = record(world)
     for pair in (("n1", "n3"), ("n3", "n1")):
         world.network.cut(world.nodes[pair[0]].address, world.nodes[pair[1]].address)
     run(world, 120)
-    assert not [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)]
+    assert not [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)]
 
 
-def test_a_refused_port_alone_convinces_nobody_while_the_agent_answers_others() -> None:
-    world = make(12)
+def test_refused_port_alone_causes_no_false_failure() -> None:
+    world = make_world(12)
     run(world, 2)
     liar = world.nodes["n1"]
     for _ in range(20):
@@ -156,36 +156,40 @@ def test_a_refused_port_alone_convinces_nobody_while_the_agent_answers_others() 
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_datagram_loss_of_a_third_kills_nobody(seed: int) -> None:
-    world = make(20, seed, Link(loss=0.33))
+def test_33_percent_packet_loss_causes_no_false_failure(seed: int) -> None:
+    world = make_world(20, seed, Link(loss=0.33))
     log = record(world)
     run(world, 90)
-    assert not [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)], f"seed {seed}"
+    assert not [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)], (
+        f"seed {seed}"
+    )
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_node_stopped_for_ten_seconds_kills_nobody_and_is_not_killed(seed: int) -> None:
-    world = make(20, seed)
+def test_ten_second_stall_causes_no_false_failure(seed: int) -> None:
+    world = make_world(20, seed)
     log = record(world)
     run(world, 5)
     for name in ("n3", "n4"):
         world.nodes[name].starve(10)
     run(world, 40)
-    assert not [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)], f"seed {seed}"
+    assert not [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)], (
+        f"seed {seed}"
+    )
     assert world.nodes["n3"].machine.counters.stalls > 0
-    assert world.agreed()
+    assert world.has_converged()
 
 
-def test_a_node_stopped_for_good_is_failed_at_last() -> None:
-    world = make(12)
+def test_permanently_stalled_node_is_eventually_failed() -> None:
+    world = make_world(12)
     run(world, 5)
     world.nodes["n3"].starve(1e6)
     run(world, 60)
     assert states(world, "n3") == {Status.FAILED} | set()
 
 
-def test_loop_lag_lowers_local_health_and_answers_raise_it_again() -> None:
-    world = make(5)
+def test_loop_lag_degrades_local_health_and_acks_restore_it() -> None:
+    world = make_world(5)
     run(world, 2)
     machine = world.nodes["n1"].machine
     world.nodes["n1"].starve(3.0)  # its timers ring three seconds late
@@ -199,23 +203,23 @@ def test_loop_lag_lowers_local_health_and_answers_raise_it_again() -> None:
 # -- identity
 
 
-def test_a_refuted_suspicion_never_kills() -> None:
-    world = make(8)
+def test_refuted_suspicion_never_causes_failure() -> None:
+    world = make_world(8)
     run(world, 2)
     target, accuser = world.nodes["n3"], world.nodes["n1"]
     log = record(world)
     for _ in range(15):
         identity = target.machine.identity
         lie = wire.Suspect("n3", identity.boot_epoch, identity.incarnation, "n1", False)
-        accuser.machine._judge.hear(lie, "n2")
+        accuser.machine._membership.apply(lie, "n2")
         run(world, 2)
     assert target.machine.identity.incarnation >= 10
-    assert not [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)]
+    assert not [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)]
     assert states(world, "n3") == {Status.ALIVE}
 
 
-def test_a_restart_at_a_new_address_is_the_same_member_with_a_newer_boot() -> None:
-    world = make(10)
+def test_restart_at_new_address_is_same_member_with_newer_boot() -> None:
+    world = make_world(10)
     run(world, 3)
     node = world.nodes["n3"]
     node.kill()
@@ -229,8 +233,8 @@ def test_a_restart_at_a_new_address_is_the_same_member_with_a_newer_boot() -> No
         assert len(other.machine.members()) == 10
 
 
-def test_an_instant_restart_is_never_taken_for_a_death() -> None:
-    world = make(10)
+def test_instant_restart_is_not_a_failure() -> None:
+    world = make_world(10)
     run(world, 3)
     log = record(world)
     node = world.nodes["n3"]
@@ -238,12 +242,12 @@ def test_an_instant_restart_is_never_taken_for_a_death() -> None:
     node.boot([world.nodes["n0"].address])
     run(world, 20)
     assert states(world, "n3") == {Status.ALIVE}
-    ends = [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)]
-    assert not ends
+    failures = [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)]
+    assert not failures
 
 
-def test_a_node_that_lost_its_memory_and_its_clock_rises_above_its_earlier_life() -> None:
-    world = make(6)
+def test_node_that_lost_its_boot_epoch_supersedes_its_earlier_identity() -> None:
+    world = make_world(6)
     run(world, 2)
     node = world.nodes["n3"]
     node.kill()
@@ -251,7 +255,7 @@ def test_a_node_that_lost_its_memory_and_its_clock_rises_above_its_earlier_life(
     node.machine._core.identity = Identity("n3", node.address, 9)
     for other in world.nodes.values():
         if other is not node:
-            other.machine._judge.hear(wire.Alive("n3", *node.address, 9, 4, b"earlier!", 1, 1), "")
+            other.machine._membership.apply(wire.Alive("n3", *node.address, 9, 4, b"earlier!", 1, 1), "")
     node.boot([world.nodes["n0"].address])
     run(world, 10)
     assert node.machine.identity.boot_epoch == 9
@@ -259,21 +263,21 @@ def test_a_node_that_lost_its_memory_and_its_clock_rises_above_its_earlier_life(
     assert states(world, "n3") == {Status.ALIVE}
 
 
-def test_two_nodes_of_one_name_are_told_and_do_not_fight() -> None:
-    world = make(6)
+def test_name_conflict_is_reported_without_flapping() -> None:
+    world = make_world(6)
     run(world, 2)
     log = record(world)
     impostor = SimNode(world, "n3", ("10.8.8.8", 7946))
     impostor.boot_epoch = 5
     impostor.boot([world.nodes["n0"].address])
     run(world, 20)
-    assert [what for _, name, what in log if name == "n3" and isinstance(what, NameConflict)]
-    changes = [what for _, name, what in log if name == "n0" and isinstance(what, MemberChanged)]
-    assert len([what for what in changes if what.member.name == "n3"]) <= 3
+    assert [event for _, name, event in log if name == "n3" and isinstance(event, NameConflict)]
+    changes = [event for _, name, event in log if name == "n0" and isinstance(event, MemberChanged)]
+    assert len([event for event in changes if event.member.name == "n3"]) <= 3
 
 
-def test_a_goodbye_is_no_failure_and_is_forgotten_before_long() -> None:
-    world = make(8, config=GossipConfig(forget_left_after_s=30.0))
+def test_graceful_leave_is_not_a_failure_and_is_soon_forgotten() -> None:
+    world = make_world(8, config=GossipConfig(forget_left_after_s=30.0))
     run(world, 2)
     log = record(world)
     node = world.nodes["n3"]
@@ -284,12 +288,12 @@ def test_a_goodbye_is_no_failure_and_is_forgotten_before_long() -> None:
     assert states(world, "n3") == {Status.LEFT}
     run(world, 120)
     assert states(world, "n3") == {None}
-    news = {what.new for _, _, what in log if isinstance(what, MemberChanged)}
-    assert news == {Status.LEFT, None}
+    statuses = {event.new for _, _, event in log if isinstance(event, MemberChanged)}
+    assert statuses == {Status.LEFT, None}
 
 
-def test_the_dead_are_forgotten_by_all_and_do_not_come_back_by_repair() -> None:
-    world = make(8, config=GossipConfig(forget_after_s=60.0))
+def test_failed_member_is_forgotten_and_not_resurrected_by_anti_entropy() -> None:
+    world = make_world(8, config=GossipConfig(forget_after_s=60.0))
     run(world, 2)
     world.network.set_host(world.nodes["n3"].address, up=False)
     world.nodes["n3"].kill()
@@ -299,8 +303,8 @@ def test_the_dead_are_forgotten_by_all_and_do_not_come_back_by_repair() -> None:
     assert states(world, "n3") == {None}
 
 
-def test_who_is_lost_and_removed_by_one_is_forgotten_by_all_and_may_come_back() -> None:
-    world = make(8, config=GossipConfig(forget_left_after_s=30.0))
+def test_removal_of_failed_member_spreads_and_member_can_rejoin() -> None:
+    world = make_world(8, config=GossipConfig(forget_left_after_s=30.0))
     run(world, 2)
     node, remover = world.nodes["n3"], world.nodes["n1"]
     remover.call(lambda now: remover.machine.remove(now, "n3"))
@@ -320,23 +324,21 @@ def test_who_is_lost_and_removed_by_one_is_forgotten_by_all_and_may_come_back() 
 # -- state
 
 
-def test_a_change_reaches_all_at_once_and_exactly_once() -> None:
-    world = make(30)
+def test_state_change_reaches_all_nodes_promptly_and_once() -> None:
+    world = make_world(30)
     run(world, 3)
     log = record(world)
     world.nodes["n5"].set_state("note", b"70")
     run(world, 0.3)
-    heard = [(name, what) for _, name, what in log if isinstance(what, StateChanged)]
-    assert sorted(name for name, _ in heard) == sorted(name for name in world.nodes if name != "n5")
-    assert {what for _, what in heard} == {StateChanged("n5", "note", b"70")}
+    received = [(name, event) for _, name, event in log if isinstance(event, StateChanged)]
+    assert sorted(name for name, _ in received) == sorted(name for name in world.nodes if name != "n5")
+    assert {event for _, event in received} == {StateChanged("n5", "note", b"70")}
     assert all(node.machine.state_of("n5") == {"note": b"70"} for node in world.nodes.values())
 
 
 @pytest.mark.parametrize("count", [2, 3, 8, 12])
-def test_a_cluster_that_has_nothing_new_to_tell_wakes_for_probes_alone(
-    count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    world = make(count)
+def test_idle_cluster_wakes_only_for_probes(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = make_world(count)
     for node in world.nodes.values():
         node.set_state("tag", node.name.encode())
     run(world, 10)
@@ -351,8 +353,8 @@ def test_a_cluster_that_has_nothing_new_to_tell_wakes_for_probes_alone(
     assert wakes[0] <= 1.3 * 20 * count, "one a second each, and now and then a comparison"
 
 
-def test_setting_the_same_state_again_sends_nothing_and_none_deletes_it() -> None:
-    world = make(5)
+def test_setting_same_state_sends_nothing_and_none_deletes_it() -> None:
+    world = make_world(5)
     node = world.nodes["n1"]
     node.set_state("note", b"1")
     run(world, 2)
@@ -362,50 +364,50 @@ def test_setting_the_same_state_again_sends_nothing_and_none_deletes_it() -> Non
     assert all(other.machine.state_of("n1") == {} for other in world.nodes.values())
 
 
-def test_a_rumour_nobody_got_is_repaired() -> None:
-    world = make(12)
+def test_lost_rumour_is_repaired_by_anti_entropy() -> None:
+    world = make_world(12)
     run(world, 3)
     node = world.nodes["n5"]
-    everybody = [other.address for other in world.nodes.values()]
-    world.network.partition([node.address], [address for address in everybody if address != node.address])
+    addresses = [other.address for other in world.nodes.values()]
+    world.network.partition([node.address], [address for address in addresses if address != node.address])
     node.set_state("load", b"70")
     run(world, 0.9)
     world.network.heal()
     run(world, 35)
     assert all(other.machine.state_of("n5") == {"load": b"70"} for other in world.nodes.values())
-    assert world.agreed()
+    assert world.has_converged()
 
 
-def test_state_of_a_life_not_heard_of_yet_never_sets_tables_apart() -> None:
-    world = make(4)
+def test_state_of_unknown_boot_does_not_make_tables_diverge() -> None:
+    world = make_world(4)
     run(world, 2)
     one, two, three, last = world.nodes.values()
     last.kill()
     world.network.partition([one.address], [two.address, three.address])
     # All that anybody gets of the next life: its Alive was lost, its state was not.
-    one.machine._repair.hear_state(wire.Delta("n3", last.boot_epoch + 1, (wire.Entry("load", 1, b"lost"),)), "n1")
+    one.machine._anti_entropy.on_delta(wire.Delta("n3", last.boot_epoch + 1, (wire.Entry("load", 1, b"lost"),)), "n1")
     run(world, 5)
     world.network.heal()
     run(world, 60)
-    assert world.agreed()
+    assert world.has_converged()
     assert {bytes(node.machine.state_of("n3").get("load", b"")) for node in (one, two, three)} == {b""}
     last.boot([one.address])
     last.set_state("load", b"70")
     run(world, 5)
     assert all(node.machine.state_of("n3") == {"load": b"70"} for node in world.nodes.values())
-    assert world.agreed()
+    assert world.has_converged()
 
 
-def test_a_joiner_learns_everything_from_at_least_two() -> None:
-    world = make(20)
+def test_joining_node_syncs_full_state_from_at_least_two_peers() -> None:
+    world = make_world(20)
     for node in world.nodes.values():
         node.set_state("load", node.name.encode())
     run(world, 5)
-    asked: list[str] = []
+    contacted: list[str] = []
     for node in world.nodes.values():
         node._on_request = (  # type: ignore[method-assign]
             lambda source, data, reply, node=node: (
-                asked.append(node.name),
+                contacted.append(node.name),
                 node.call(node._serve, data, source, reply),
             )
         )
@@ -416,15 +418,15 @@ def test_a_joiner_learns_everything_from_at_least_two() -> None:
     assert late.machine.joined
     assert len(late.machine.members()) == 21
     assert all(late.machine.state_of(name) == {"load": name.encode()} for name in world.nodes if name != "late")
-    assert len(set(asked)) >= 2
+    assert len(set(contacted)) >= 2
 
 
 # -- healing
 
 
 @pytest.mark.parametrize(("count", "seed"), [(2, 1), (5, 2), (24, 3)])
-def test_hours_of_partition_heal_by_themselves(count: int, seed: int) -> None:
-    world = make(count, seed)
+def test_long_network_partition_heals_automatically(count: int, seed: int) -> None:
+    world = make_world(count, seed)
     addresses = [node.address for node in world.nodes.values()]
     run(world, 2)
     world.network.partition(addresses[: count // 2], addresses[count // 2 :])
@@ -433,14 +435,14 @@ def test_hours_of_partition_heal_by_themselves(count: int, seed: int) -> None:
     log = record(world)
     world.network.heal()
     run(world, 60)
-    ends = [what for _, _, what in log if isinstance(what, MemberChanged) and what.new in (2, 3)]
-    assert not ends, "the other side's verdicts are suspicions here, to be refuted first"
+    failures = [event for _, _, event in log if isinstance(event, MemberChanged) and event.new in (2, 3)]
+    assert not failures, "the other side's verdicts are suspicions here, to be refuted first"
     assert all(states(world, name) == {Status.ALIVE} for name in world.nodes), f"seed {seed}"
-    assert world.agreed()
+    assert world.has_converged()
 
 
-def test_a_cluster_restarted_as_a_whole_finds_itself_by_known_peers() -> None:
-    world = make(10)
+def test_fully_restarted_cluster_reforms_from_known_peers() -> None:
+    world = make_world(10)
     run(world, 3)
     nodes = list(world.nodes.values())
     for node in nodes:
@@ -451,7 +453,7 @@ def test_a_cluster_restarted_as_a_whole_finds_itself_by_known_peers() -> None:
     assert all(states(world, name) == {Status.ALIVE} for name in world.nodes)
 
 
-def test_a_seed_that_comes_late_is_tried_for_ever() -> None:
+def test_unreachable_seed_is_retried_indefinitely() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
     first, second = world.add("n0"), world.add("n1")
@@ -462,7 +464,7 @@ def test_a_seed_that_comes_late_is_tried_for_ever() -> None:
     assert states(world, "n0") == states(world, "n1") == {Status.ALIVE}
 
 
-def test_sixty_nodes_form_within_a_second_of_the_last_start() -> None:
+def test_sixty_nodes_form_cluster_within_a_second_of_last_start() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
     nodes = [world.add(f"n{number}") for number in range(60)]
@@ -475,8 +477,8 @@ def test_sixty_nodes_form_within_a_second_of_the_last_start() -> None:
 # -- what comes from outside
 
 
-def test_no_packet_is_longer_than_the_bound() -> None:
-    world = make(40)
+def test_no_packet_exceeds_size_limit() -> None:
+    world = make_world(40)
     sizes: list[int] = []
     send = world.network.send
     world.network.send = lambda source, target, data: (sizes.append(len(data)), send(source, target, data))  # type: ignore[method-assign]
@@ -487,8 +489,8 @@ def test_no_packet_is_longer_than_the_bound() -> None:
     assert 1000 < max(sizes) <= PACKET_BYTES_MAX
 
 
-def test_noise_and_strangers_change_nothing() -> None:
-    world = make(3)
+def test_noise_and_packets_with_wrong_key_change_nothing() -> None:
+    world = make_world(3)
     run(world, 2)
     node = world.nodes["n0"]
     rng = random.Random(1)
@@ -507,21 +509,21 @@ def test_noise_and_strangers_change_nothing() -> None:
     assert node.machine.counters.packets_bad == 2 * len(packets)
 
 
-def test_a_reply_that_belongs_to_another_request_is_refused() -> None:
-    world = make(3)
+def test_reply_to_different_request_is_rejected() -> None:
+    world = make_world(3)
     run(world, 2)
     one, two = world.nodes["n0"].machine, world.nodes["n1"].machine
     for port in (1, 2):
-        one._repair._open(("10.0.0.9", port), "")
-    first, second = (effect for effect in one._take() if isinstance(effect, OpenStream))
-    (reply,) = [what for what in two.handle_stream(2.0, first.data, ("h", 1)) if isinstance(what, StreamReply)]
+        one._anti_entropy._open(("10.0.0.9", port), "")
+    first, second = (effect for effect in one._take_effects() if isinstance(effect, OpenStream))
+    (reply,) = [event for event in two.handle_stream(2.0, first.data, ("h", 1)) if isinstance(event, StreamReply)]
     one.handle_reply(2.0, second.stream_id, reply.data)
     assert one.counters.packets_bad == 1
     one.handle_reply(2.0, first.stream_id, reply.data)
     assert one.counters.packets_bad == 1
 
 
-def test_nodes_without_a_common_version_do_not_admit_each_other() -> None:
+def test_nodes_without_common_protocol_version_do_not_join() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
     old, new = world.add("old"), world.add("new")
@@ -532,7 +534,7 @@ def test_nodes_without_a_common_version_do_not_admit_each_other() -> None:
     assert len(old.machine.members()) == len(new.machine.members()) == 1
 
 
-def test_nodes_of_overlapping_versions_speak_the_highest_common_one() -> None:
+def test_nodes_use_highest_common_protocol_version() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
     old, new = world.add("old"), world.add("new")
@@ -548,7 +550,7 @@ def test_nodes_of_overlapping_versions_speak_the_highest_common_one() -> None:
     assert versions == {1}
 
 
-def test_a_machine_not_started_or_started_twice_refuses() -> None:
+def test_use_before_start_and_second_start_raise() -> None:
     machine = Gossip(GossipConfig(), Identity("n", ("127.0.0.1", 1), 1), None, random.Random(1))
     with pytest.raises(NotRunning):
         machine.handle_timer(0.0)
@@ -561,23 +563,23 @@ def test_a_machine_not_started_or_started_twice_refuses() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 8, 32])
-def test_what_a_node_of_a_small_cluster_says_often_costs_one_packet_for_each_other_node(count: int) -> None:
-    world = make(count)
+def test_frequent_update_in_small_cluster_costs_one_packet_per_peer(count: int) -> None:
+    world = make_world(count)
     run(world, 5)
     log, packets = record(world), list[bytes]()
     send = world.network.send
     world.network.send = lambda source, target, data: (packets.append(data), send(source, target, data))  # type: ignore[method-assign]
-    for word in range(5):
+    for payload in range(5):
         for node in world.nodes.values():
-            node.set_state("load", bytes([word]) * 200, often=True)
+            node.set_state("load", bytes([payload]) * 200, often=True)
         run(world, 1)
     wanted = 5 * count * (count - 1)
     assert len([data for data in packets if len(data) > 200]) == wanted
-    assert len([what for _, _, what in log if isinstance(what, StateChanged)]) == wanted
+    assert len([event for _, _, event in log if isinstance(event, StateChanged)]) == wanted
 
 
-def test_a_last_word_that_got_lost_is_repaired_within_seconds() -> None:
-    world = make(8)
+def test_lost_final_update_is_repaired_within_seconds() -> None:
+    world = make_world(8)
     run(world, 5)
     node, *others = world.nodes.values()
     world.network.partition([node.address], [other.address for other in others])
@@ -590,31 +592,31 @@ def test_a_last_word_that_got_lost_is_repaired_within_seconds() -> None:
 
 
 @pytest.mark.parametrize("count", [4, 40])
-def test_nodes_of_the_first_version_hear_and_pass_on_what_is_said_often(count: int) -> None:
+def test_version_1_nodes_receive_and_relay_frequent_updates(count: int) -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
     for number in range(count):
         world.config = GossipConfig(protocol_max=1 + number % 2)
         world.add(f"n{number}").boot([("10.0.0.2", 7946)] if number else ())
     run(world, 10)
-    for number, word in enumerate((b"1", b"2")):
-        world.nodes[f"n{number}"].set_state("load", word, often=True)
+    for number, payload in enumerate((b"1", b"2")):
+        world.nodes[f"n{number}"].set_state("load", payload, often=True)
     run(world, 10)
     for node in world.nodes.values():
         assert [node.machine.state_of(name) for name in ("n0", "n1")] == [{"load": b"1"}, {"load": b"2"}]
         assert node.machine.counters.packets_bad == 0
 
 
-def test_a_nodes_load_reaches_all_at_less_than_half_of_what_other_news_costs() -> None:
+def test_load_update_costs_less_than_half_of_other_updates() -> None:
     cost = {}
     for key in ("load", "other"):
-        world = make(200)
+        world = make_world(200)
         run(world, 5)
         before = sum(node.machine.counters.bytes_out_state for node in world.nodes.values())
         world.nodes["n3"].set_state(key, b"x" * 40)
         run(world, 1.5)
-        knowing = sum(key in node.machine.state_of("n3") for node in world.nodes.values())
-        assert knowing >= 180, "at once nearly all"
+        informed = sum(key in node.machine.state_of("n3") for node in world.nodes.values())
+        assert informed >= 180, "at once nearly all"
         cost[key] = sum(node.machine.counters.bytes_out_state for node in world.nodes.values()) - before
         run(world, 10)
         assert all(node.machine.state_of("n3") == {key: b"x" * 40} for node in world.nodes.values())

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from cluster import GossipConfig, InvalidConfig, InvalidState, wire
 from cluster.config import ENTRY_BYTES_MAX, STATE_BYTES_MAX, STATE_KEYS_MAX
-from cluster.dissemination import Spreader
+from cluster.dissemination import RumourQueue
 from cluster.errors import IllegalTransition
 from cluster.membership import TRANSITIONS, Entry, MemberTable
 from cluster.state import Buckets, StateStore
@@ -26,27 +26,27 @@ def alive(name: str, boot: int = 1, incarnation: int = 0) -> wire.Alive:
 
 
 @given(st.integers(2, 5000), st.booleans())
-def test_confirmations_only_shorten_a_suspicion(members: int, silent: bool) -> None:
+def test_confirmations_only_shorten_suspicion_timeout(members: int, silent: bool) -> None:
     times = [timeout_s(CONFIG, members, count, silent) for count in range(6)]
     assert times == sorted(times, reverse=True)
     assert min(times) >= CONFIG.suspicion_min_s
     assert timeout_s(CONFIG, members, 1, silent=True) >= timeout_s(CONFIG, members, 1, silent=False)
 
 
-def test_enough_confirmations_bring_the_shortest_time_and_a_silent_host_a_longer_one() -> None:
+def test_fully_confirmed_timeout_is_minimal_and_longer_for_silent_host() -> None:
     assert timeout_s(CONFIG, 30, CONFIG.suspicion_confirmations, silent=False) == CONFIG.suspicion_min_s
     assert timeout_s(CONFIG, 30, 0, silent=False) == CONFIG.suspicion_min_s * CONFIG.suspicion_max_factor
     assert timeout_s(CONFIG, 30, 3, silent=True) == CONFIG.suspicion_min_s * CONFIG.silent_factor
 
 
-def test_memberlists_rules_give_memberlists_times() -> None:
+def test_memberlist_config_gives_memberlist_timeouts() -> None:
     config = GossipConfig.memberlist_like()
     assert timeout_s(config, 1000, 2, silent=True) == pytest.approx(4 * 3)
     assert timeout_s(config, 100, 0, silent=False) == pytest.approx(6 * 4 * 2)
     assert config.retransmissions(60) == 8
 
 
-def test_an_accuser_counts_once() -> None:
+def test_accuser_counts_once() -> None:
     suspicion = Suspicion(0.0, "a", silent=False)
     assert not suspicion.confirm("a", False, 3)
     assert suspicion.confirm("b", False, 3)
@@ -56,7 +56,7 @@ def test_an_accuser_counts_once() -> None:
 
 
 @given(st.lists(st.integers(-5, 20)))
-def test_health_stays_within_its_bounds(steps: list[int]) -> None:
+def test_local_health_stays_within_bounds(steps: list[int]) -> None:
     health = LocalHealth(8)
     for step in steps:
         health.change(step)
@@ -67,19 +67,19 @@ def test_health_stays_within_its_bounds(steps: list[int]) -> None:
 
 
 @given(st.integers(1, 12), st.lists(st.integers(0, 20), max_size=200))
-def test_a_rumour_is_sent_its_budget_at_most_and_never_twice_to_a_peer(budget: int, peers: list[int]) -> None:
-    spreader = Spreader()
-    spreader.add("x", b"rumour", told_by="p0")
-    told: list[int] = []
+def test_rumour_respects_budget_and_is_never_sent_twice_to_a_peer(budget: int, peers: list[int]) -> None:
+    spreader = RumourQueue()
+    spreader.add("x", b"rumour", source="p0")
+    recipients: list[int] = []
     for peer in peers:
         if spreader.take(f"p{peer}", 100, budget):
-            told.append(peer)
-    assert len(told) == len(set(told)) == min(budget, len(set(peers) - {0}))
-    assert 0 not in told
+            recipients.append(peer)
+    assert len(recipients) == len(set(recipients)) == min(budget, len(set(peers) - {0}))
+    assert 0 not in recipients
 
 
-def test_the_least_told_goes_first_and_a_newer_rumour_replaces_the_older() -> None:
-    spreader = Spreader()
+def test_least_sent_rumour_goes_first_and_newer_replaces_older() -> None:
+    spreader = RumourQueue()
     spreader.add("a", b"aaaa1")
     spreader.take("p", 100, 9)
     spreader.add("b", b"bbbb1")
@@ -90,8 +90,8 @@ def test_the_least_told_goes_first_and_a_newer_rumour_replaces_the_older() -> No
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=300), st.integers(0, 500))
-def test_a_packet_never_holds_more_than_its_room(sizes: list[int], room: int) -> None:
-    spreader = Spreader()
+def test_rumours_never_exceed_packet_space(sizes: list[int], room: int) -> None:
+    spreader = RumourQueue()
     for number, size in enumerate(sizes):
         spreader.add(number, bytes(size))
     assert sum(map(len, spreader.take("p", room, 3))) <= room
@@ -103,7 +103,7 @@ writes = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.binary(max_si
 
 
 @given(writes, st.randoms(use_true_random=False))
-def test_replicas_agree_whatever_the_order_and_repetition_of_deltas(
+def test_replicas_converge_despite_reordered_and_duplicate_deltas(
     changes: list[tuple[str, bytes | None]], rng: random.Random
 ) -> None:
     owner, replica = StateStore(), StateStore()
@@ -116,7 +116,7 @@ def test_replicas_agree_whatever_the_order_and_repetition_of_deltas(
     assert replica.digest("n") == owner.digest("n")
 
 
-def test_a_newer_boot_replaces_and_an_older_one_is_ignored() -> None:
+def test_state_of_newer_boot_replaces_and_older_boot_is_ignored() -> None:
     store = StateStore()
     store.merge("n", 2, (wire.Entry("k", 9, b"new"),))
     assert store.merge("n", 1, (wire.Entry("k", 99, b"old"),)) == []
@@ -125,7 +125,7 @@ def test_a_newer_boot_replaces_and_an_older_one_is_ignored() -> None:
     assert store.values("n") == {"j": b"newest"}
 
 
-def test_a_node_can_not_say_more_than_its_bound() -> None:
+def test_node_state_size_is_limited() -> None:
     store = StateStore()
     full = b"x" * (ENTRY_BYTES_MAX - 1)
     for number in range(STATE_BYTES_MAX // ENTRY_BYTES_MAX):
@@ -157,7 +157,7 @@ def test_buckets_show_exactly_where_tables_differ(digests: dict[int, int], power
 # -- the table
 
 
-def test_a_row_changes_only_as_the_table_of_states_says() -> None:
+def test_member_status_follows_transition_table() -> None:
     for old in Status:
         for new in Status:
             table = MemberTable("me")
@@ -172,7 +172,7 @@ def test_a_row_changes_only_as_the_table_of_states_says() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from(Status)), max_size=60), st.randoms(use_true_random=False))
-def test_draws_and_ring_see_exactly_the_live(steps: list[tuple[int, Status]], rng: random.Random) -> None:
+def test_random_draws_and_ring_track_live_members(steps: list[tuple[int, Status]], rng: random.Random) -> None:
     table = MemberTable("me")
     for number, status in steps:
         entry = table.get(f"n{number}")
@@ -184,8 +184,8 @@ def test_draws_and_ring_see_exactly_the_live(steps: list[tuple[int, Status]], rn
             table.change(entry, status, 0.0)
     live = {entry.name for entry in table if entry.live}
     assert {entry.name for entry in table.live} == live
-    assert {entry.name for entry in table.draw(rng, 20)} == live
-    drawn = [entry.name for entry in table.draw(rng, 3)]
+    assert {entry.name for entry in table.sample(rng, 20)} == live
+    drawn = [entry.name for entry in table.sample(rng, 3)]
     assert len(drawn) == len(set(drawn)) == min(3, len(live))
     assert set(table.failed) == {entry.name for entry in table if entry.status == Status.FAILED}
     targets = table.ring_targets(2)
@@ -209,11 +209,11 @@ def test_draws_and_ring_see_exactly_the_live(steps: list[tuple[int, Status]], rn
         {"indirect_probes": -1},
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(wrong: dict[str, float]) -> None:
+def test_inconsistent_config_is_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig):
         GossipConfig(**wrong)  # type: ignore[arg-type]
 
 
-def test_a_rumours_budget_never_exceeds_memberlists() -> None:
+def test_rumour_budget_never_exceeds_memberlist() -> None:
     for members in (1, 5, 10, 30, 60, 100, 1000, 5000):
         assert CONFIG.retransmissions(members) <= GossipConfig.memberlist_like().retransmissions(members)

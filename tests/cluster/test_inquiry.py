@@ -19,9 +19,9 @@ def node(name: str, host: str, boot_epoch: int = 5, key: bytes = KEY) -> Gossip:
     return gossip
 
 
-def ask(member: Gossip, question: bytes) -> bytes:
+def send_query(member: Gossip, query: bytes) -> bytes:
     """Send a frame by stream; the reply, empty where the member closes without one."""
-    effects = member.handle_stream(1.0, question, ("10.0.0.9", 1))
+    effects = member.handle_stream(1.0, query, ("10.0.0.9", 1))
     return next((effect.data for effect in effects if isinstance(effect, StreamReply)), b"")
 
 
@@ -30,40 +30,40 @@ def inquiry() -> Inquiry:
     return Inquiry(CONFIG, KeyRing(KEY), random.Random(1))
 
 
-def test_a_member_tells_what_it_knows_of_a_name_and_learns_nothing(inquiry: Inquiry) -> None:
+def test_name_inquiry_returns_record_without_changing_membership(inquiry: Inquiry) -> None:
     member = node("n1", "10.0.0.1")
     member.adopt(0.5, [node("n2", "10.0.0.2", boot_epoch=7).alive_message])
-    known = {name: inquiry.record(*_asked(inquiry, member, name), name) for name in ("n1", "n2", "n3")}
+    known = {name: inquiry.read_record(*_query_name(inquiry, member, name), name) for name in ("n1", "n2", "n3")}
     assert known["n3"] is None
     assert [known[name].alive.boot_epoch for name in ("n1", "n2")] == [5, 7]
     assert [each.name for each in member.members()] == ["n1", "n2"]
 
 
-def _asked(inquiry: Inquiry, member: Gossip, name: str) -> tuple[bytes, bytes]:
-    question = inquiry.what_is_known(name)
-    return question, ask(member, question)
+def _query_name(inquiry: Inquiry, member: Gossip, name: str) -> tuple[bytes, bytes]:
+    query = inquiry.record_request(name)
+    return query, send_query(member, query)
 
 
-def test_only_the_node_itself_says_that_it_is_there(inquiry: Inquiry) -> None:
+def test_only_named_node_confirms_its_identity(inquiry: Inquiry) -> None:
     member = node("n1", "10.0.0.1")
-    question = inquiry.are_you("n1")
-    assert inquiry.is_it(question, ask(member, question))
-    assert ask(member, inquiry.are_you("n2")) == b""
+    query = inquiry.identity_request("n1")
+    assert inquiry.confirms_identity(query, send_query(member, query))
+    assert send_query(member, inquiry.identity_request("n2")) == b""
 
 
-def test_strangers_get_no_answer_and_their_answers_are_refused(inquiry: Inquiry) -> None:
+def test_node_with_wrong_key_does_not_reply_and_empty_reply_is_rejected(inquiry: Inquiry) -> None:
     stranger = node("n1", "10.0.0.1", key=bytes(32))
-    question = inquiry.are_you("n1")
-    assert ask(stranger, question) == b""
+    query = inquiry.identity_request("n1")
+    assert send_query(stranger, query) == b""
     with pytest.raises(BadPacket):
-        inquiry.is_it(question, b"")
+        inquiry.confirms_identity(query, b"")
 
 
-def test_a_name_that_nobody_has_is_reclaimed(inquiry: Inquiry) -> None:
+def test_unused_name_is_reclaimed(inquiry: Inquiry) -> None:
     member = node("n1", "10.0.0.1")
     other = wire.Record(node("n1", "10.0.0.7", boot_epoch=9).alive_message, wire.Status.ALIVE, 0, ())
-    told = inquiry._seal(wire.Exchange((other,), ()))
-    effects = member.handle_stream(1.0, told, ("10.0.0.9", 1))
+    packet = inquiry._encrypt(wire.Exchange((other,), ()))
+    effects = member.handle_stream(1.0, packet, ("10.0.0.9", 1))
     (conflict,) = [effect for effect in effects if isinstance(effect, NameConflict)]
     assert conflict.address == ("10.0.0.7", 7946)
     member.reclaim_name(2.0, conflict)

@@ -15,8 +15,8 @@ TEXT = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 def state_diagram() -> list[str]:
     """Return the table of states as the lines of a Mermaid diagram."""
     return [
-        f"    {'[*]' if old is None else old.name.lower()} --> {'[*]' if new is None else new.name.lower()}: {why}"
-        for (old, new), why in TRANSITIONS.items()
+        f"    {'[*]' if old is None else old.name.lower()} --> {'[*]' if new is None else new.name.lower()}: {reason}"
+        for (old, new), reason in TRANSITIONS.items()
     ]
 
 
@@ -36,15 +36,15 @@ def setting_rows() -> list[str]:
     return [f"| `{field.name}` | {field.default} |" for field in fields(GossipConfig)]
 
 
-def test_the_state_diagram_is_drawn_from_the_table() -> None:
+def test_state_diagram_matches_transition_table() -> None:
     assert "\n".join(state_diagram()) in TEXT, "\n".join(state_diagram())
 
 
-def test_every_message_stands_with_its_fields() -> None:
+def test_every_message_is_documented_with_its_fields() -> None:
     for row in message_rows():
         assert row in TEXT, row
 
 
-def test_every_setting_stands_with_its_default() -> None:
+def test_every_setting_is_documented_with_its_default() -> None:
     for row in setting_rows():
         assert row in TEXT, row

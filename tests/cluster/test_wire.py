@@ -43,14 +43,14 @@ json_like = st.recursive(
 )
 
 
-def test_every_message_survives_the_wire() -> None:
+def test_every_message_round_trips() -> None:
     assert wire.decode_datagram(wire.join([wire.encode(message) for message in MESSAGES])) == list(MESSAGES)
     for frame in FRAMES:
         assert wire.decode_frame(wire.encode(frame)) == frame
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 200])
-def test_joined_messages_are_one_array(count: int) -> None:
+def test_joined_messages_form_one_array(count: int) -> None:
     assert len(wire.decode_datagram(wire.join([wire.encode(wire.Ack(1))] * count))) == count
 
 
@@ -76,19 +76,19 @@ def test_joined_messages_are_one_array(count: int) -> None:
         5,
     ],
 )
-def test_a_message_out_of_its_types_or_bounds_is_refused_as_a_whole(message: object) -> None:
+def test_invalid_message_rejects_whole_datagram(message: object) -> None:
     good = msgpack.unpackb(wire.encode(wire.Ack(1)))
     with pytest.raises(BadPacket):
         wire.decode_datagram(msgpack.packb([good, message]))
 
 
-def test_too_many_messages_are_refused() -> None:
+def test_too_many_messages_are_rejected() -> None:
     with pytest.raises(BadPacket):
         wire.decode_datagram(msgpack.packb([[2, 1]] * (wire.MESSAGES_MAX + 1)))
 
 
 @pytest.mark.parametrize("opening", [b"\x91", b"\x81\xa1k", b"\xdd\x00\x00\x00\x01", b"\x92\x02"])
-def test_deep_nesting_is_refused_quickly(opening: bytes) -> None:
+def test_deep_nesting_is_rejected_quickly(opening: bytes) -> None:
     started = time.perf_counter()
     for decode in (wire.decode_datagram, wire.decode_frame):
         with pytest.raises(BadPacket):
@@ -99,7 +99,7 @@ def test_deep_nesting_is_refused_quickly(opening: bytes) -> None:
 @pytest.mark.parametrize(
     "head", [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff"]
 )
-def test_a_promised_length_allocates_nothing(head: bytes) -> None:
+def test_huge_declared_length_is_rejected_without_allocation(head: bytes) -> None:
     for data in (head, b"\x91" + head, b"\x91\x92\x02" + head):
         with pytest.raises(BadPacket):
             wire.decode_datagram(data)
@@ -107,7 +107,7 @@ def test_a_promised_length_allocates_nothing(head: bytes) -> None:
 
 @given(st.binary(max_size=200))
 @settings(max_examples=300)
-def test_noise_raises_the_declared_error_only(noise: bytes) -> None:
+def test_noise_raises_only_bad_packet(noise: bytes) -> None:
     for decode in (wire.decode_datagram, wire.decode_frame):
         with contextlib.suppress(BadPacket):
             decode(noise)
@@ -115,7 +115,7 @@ def test_noise_raises_the_declared_error_only(noise: bytes) -> None:
 
 @given(st.lists(st.lists(json_like, max_size=9), max_size=5))
 @settings(max_examples=100)
-def test_any_structure_raises_the_declared_error_or_comes_back_equal(content: list[object]) -> None:
+def test_any_structure_raises_bad_packet_or_round_trips(content: list[object]) -> None:
     data = msgpack.packb(content)
     try:
         messages = wire.decode_datagram(data)
@@ -126,7 +126,7 @@ def test_any_structure_raises_the_declared_error_or_comes_back_equal(content: li
 
 @given(st.sampled_from(FRAMES + MESSAGES), st.data())
 @settings(max_examples=300)
-def test_a_mutated_message_raises_the_declared_error_only(message: msgspec.Struct, data: st.DataObject) -> None:
+def test_mutated_message_raises_only_bad_packet(message: msgspec.Struct, data: st.DataObject) -> None:
     packet = bytearray(wire.encode(message))
     for _ in range(data.draw(st.integers(1, 4))):
         packet[data.draw(st.integers(0, len(packet) - 1))] = data.draw(st.integers(0, 255))

@@ -25,7 +25,7 @@ from tests.end_to_end.command_line import eventually
 
 CPU_MILLI = 1000
 START_TIMEOUT_S = 40.0
-SAID_MAX = 3000
+MAX_OUTPUT_CHARS = 3000
 """Characters of each answer and log that are shown."""
 
 
@@ -66,7 +66,7 @@ class AgentProcess:
     def returncode(self) -> int | None:
         return self._process.poll() if self._process else None
 
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         try:
             self.get("/v1/version")
         except OSError:
@@ -75,21 +75,21 @@ class AgentProcess:
 
     def log(self) -> str:
         """The end of what the agent said."""
-        return self.config.with_suffix(".log").read_text()[-SAID_MAX:]
+        return self.config.with_suffix(".log").read_text()[-MAX_OUTPUT_CHARS:]
 
     def get(self, path: str) -> Any:
-        return self._ask(urllib.request.Request(self.url + path))
+        return self._request_json(urllib.request.Request(self.url + path))
 
     def post(self, path: str, body: Any = None) -> Any:
         data = b"" if body is None else json.dumps(body).encode()
-        return self._ask(urllib.request.Request(self.url + path, data, method="POST"))
+        return self._request_json(urllib.request.Request(self.url + path, data, method="POST"))
 
     def submit(self, **body: Any) -> int:
         body = {"cpu_milli": 100, "memory_bytes": 1 << 20, **body}
-        return int(self._ask(urllib.request.Request(self.url + "/v1/jobs", json.dumps(body).encode()))["id"])
+        return int(self._request_json(urllib.request.Request(self.url + "/v1/jobs", json.dumps(body).encode()))["id"])
 
     def cancel(self, job_id: int | str) -> None:
-        self._ask(urllib.request.Request(f"{self.url}/v1/jobs/{job_id}", method="DELETE"))
+        self._request_json(urllib.request.Request(f"{self.url}/v1/jobs/{job_id}", method="DELETE"))
 
     def task(self, job_id: int) -> dict[str, Any]:
         task: dict[str, Any] = self.get(f"/v1/jobs/{job_id}")["tasks"][0]
@@ -111,49 +111,49 @@ class AgentProcess:
         task: dict[str, Any] = eventually(f"job {job_id} ends", final, timeout_s)
         return task
 
-    def read(self, path: str) -> bytes:
+    def from_metadata(self, path: str) -> bytes:
         """An answer that is no JSON."""
         return self._send(urllib.request.Request(self.url + path))
 
-    def _ask(self, request: urllib.request.Request) -> Any:
+    def _request_json(self, request: urllib.request.Request) -> Any:
         return json.loads(self._send(request) or b"null")
 
     def _send(self, request: urllib.request.Request) -> bytes:
         if self.token:
             request.add_header("authorization", f"Bearer {self.token}")
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return bytes(answer.read())
+        with urllib.request.urlopen(request, timeout=10) as response:
+            return bytes(response.read())
 
 
 class Agents:
     """A cluster of agents in a folder, called n1, n2, ...; `labels` by name of node; `sealed`: each has a key file."""
 
     def __init__(
-        self, folder: Path, count: int, labels: Mapping[str, str] | None = None, *, sealed: bool = False
+        self, directory: Path, count: int, labels: Mapping[str, str] | None = None, *, encrypted: bool = False
     ) -> None:
-        self.folder = folder
-        places = endpoints(count, isolated=False)
+        self.directory = directory
+        node_endpoints = endpoints(count, isolated=False)
         self.nodes: dict[str, AgentProcess] = {}
         key, token = ClusterKeys(0, (secrets.token_bytes(32),)), ""
-        if sealed:
+        if encrypted:
             token = Tokens(key.primary).create("tests", "admin", time.time())
-        for number, place in enumerate(places, start=1):
+        for number, endpoint in enumerate(node_endpoints, start=1):
             name = f"n{number}"
-            seeds = [f"{other.host}:{other.gossip_port}" for other in places if other != place]
-            config = folder / f"{name}.toml"
+            seeds = [f"{other.host}:{other.gossip_port}" for other in node_endpoints if other != endpoint]
+            config = directory / f"{name}.toml"
             config.write_text(
-                f'[node]\nname = "{name}"\ndata_dir = "{folder / name}"\n'
+                f'[node]\nname = "{name}"\ndata_dir = "{directory / name}"\n'
                 + (f'labels = {{ part = "{labels[name]}" }}\n' if labels and name in labels else "")
                 + f"[cluster]\nseeds = {json.dumps(seeds)}\n"
-                + (f'key_file = "{folder / name}.key"\n' if sealed else "")
-                + f"[gossip]\nport = {place.gossip_port}\nprobe_interval_s = 0.5\nprobe_timeout_s = 0.25\n"
-                f"[api]\nport = {place.api_port}\n"
+                + (f'key_file = "{directory / name}.key"\n' if encrypted else "")
+                + f"[gossip]\nport = {endpoint.gossip_port}\nprobe_interval_s = 0.5\nprobe_timeout_s = 0.25\n"
+                f"[api]\nport = {endpoint.api_port}\n"
                 f'[resources]\ncpu_milli = {CPU_MILLI}\nmemory_bytes = "1G"\nreserve_memory_bytes = 0\n'
                 '[runtime]\nkind = "process"\n[scheduler]\nlost_grace_s = 1.0\n'
             )
-            if sealed:
-                write_keys(folder / f"{name}.key", key)
-            self.nodes[name] = AgentProcess(config, folder / name, f"http://127.0.0.1:{place.api_port}")
+            if encrypted:
+                write_keys(directory / f"{name}.key", key)
+            self.nodes[name] = AgentProcess(config, directory / name, f"http://127.0.0.1:{endpoint.api_port}")
             self.nodes[name].token = token
 
     def __getitem__(self, name: str) -> AgentProcess:
@@ -162,44 +162,46 @@ class Agents:
     def start(self) -> None:
         for node in self.nodes.values():
             node.start()
-        self.whole()
+        self.round_up()
 
-    def whole(self) -> None:
+    def round_up(self) -> None:
         """Wait until every node sees every other one alive and knows what it offers."""
 
-        def seen() -> bool:
+        def has_converged() -> bool:
             try:
                 views = [node.get("/v1/nodes") for node in self.nodes.values()]
             except OSError:
                 return False
-            return all(len([each for each in view if usable(each)]) == len(self.nodes) for view in views)
+            return all(len([each for each in view if is_usable(each)]) == len(self.nodes) for view in views)
 
-        eventually("all agents see each other", seen, START_TIMEOUT_S)
+        eventually("all agents see each other", has_converged, START_TIMEOUT_S)
 
     def cancel_all(self) -> None:
         """Cancel what has not ended, and wait until it has."""
         node = next(iter(self.nodes.values()))
 
-        def left() -> list[int]:
+        def unfinished_jobs() -> list[int]:
             return [job["id"] for job in node.get("/v1/jobs") if job["state"] in ("pending", "running")]
 
-        for job_id in left():
+        for job_id in unfinished_jobs():
             node.cancel(job_id)
-        eventually("all jobs end", lambda: not left())
+        eventually("all jobs end", lambda: not unfinished_jobs())
 
     def describe(self) -> str:
         """What each node says of its cluster and its jobs, and the end of its log."""
 
-        def said(node: AgentProcess, path: str, *keys: str) -> str:
+        def query(node: AgentProcess, path: str, *keys: str) -> str:
             try:
-                answer = node.get(path)
-                return json.dumps([{key: each[key] for key in keys} for each in answer] if keys else answer)[:SAID_MAX]
+                response = node.get(path)
+                return json.dumps([{key: each[key] for key in keys} for each in response] if keys else response)[
+                    :MAX_OUTPUT_CHARS
+                ]
             except OSError as error:
                 return str(error)
 
         return "\n".join(
-            f"--- {name}\nnodes {said(node, '/v1/nodes', 'name', 'number', 'state', 'allocatable', 'committed')}\n"
-            f"jobs {said(node, '/v1/jobs')}\n{node.log()}"
+            f"--- {name}\nnodes {query(node, '/v1/nodes', 'name', 'number', 'state', 'allocatable', 'committed')}\n"
+            f"jobs {query(node, '/v1/jobs')}\n{node.log()}"
             for name, node in self.nodes.items()
         )
 
@@ -215,7 +217,7 @@ class Agents:
                 trio.run(_purge, node.data)
 
 
-def usable(node: Mapping[str, Any]) -> bool:
+def is_usable(node: Mapping[str, Any]) -> bool:
     return node["state"] == "alive" and (node["allocatable"] or {}).get("cpu_milli", 0) > 0
 
 
@@ -225,7 +227,7 @@ async def _purge(data: Path) -> None:
     await runtime.purge()
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Whether a process lives, zombies aside."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"

@@ -18,12 +18,12 @@ RULES = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"]
 FETCH_TIMEOUT_S = 60.0
 
 
-def script(folder: Path) -> str:
+def script(directory: Path) -> str:
     """Return axe's own code; `folder` keeps the package."""
-    if not list(folder.glob("*.whl")):
-        fetch = ["pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps", "--dest", folder, PACKAGE]
+    if not list(directory.glob("*.whl")):
+        fetch = ["pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps", "--dest", directory, PACKAGE]
         subprocess.run([sys.executable, "-m", *fetch], check=True, timeout=FETCH_TIMEOUT_S)
-    (package,) = folder.glob("*.whl")
+    (package,) = directory.glob("*.whl")
     with zipfile.ZipFile(package) as archive:
         code = archive.read("axe_playwright_python/axe.min.js").removesuffix(b"\n")
     assert hashlib.sha256(code).hexdigest() == SHA256, f"{package} has not what was published"

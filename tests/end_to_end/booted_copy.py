@@ -34,7 +34,7 @@ ENVIRONMENT = {
 COMMAND_TIMEOUT_S = 300
 
 
-class Said(NamedTuple):
+class ShellResult(NamedTuple):
     """How a command in there ended, and all that it printed."""
 
     code: int
@@ -45,20 +45,28 @@ class BootedCopy:
     """Reads this machine's root file system and writes beside it; has no network but a bridge that it may be given, and
     sees no process of the machine."""
 
-    def __init__(self, folder: Path, name: str, shared: Path, bridge: str = "", more: str = "") -> None:
+    def __init__(self, directory: Path, name: str, shared: Path, bridge: str = "", extra_config: str = "") -> None:
         """`folder`: for what it writes; `shared`: what it finds in /mnt; `more`: for LXC's configuration. Its end of
         the `bridge` is eth0."""
-        self._where = ("-P", str(folder), "-n", name)
-        self._delta = folder / "delta"
+        self._lxc_options = ("-P", str(directory), "-n", name)
+        self._delta = directory / "delta"
         self._delta.mkdir()
-        config = folder / "config"
+        config = directory / "config"
         network = f"veth\nlxc.net.0.link = {bridge}\nlxc.net.0.name = eth0" if bridge else "empty"
-        (folder / "data").mkdir()
+        (directory / "data").mkdir()
         config.write_text(
-            (CONFIG + more).format(name=name, folder=folder, shared=shared, systemd=SYSTEMD, network=network)
+            (CONFIG + extra_config).format(name=name, folder=directory, shared=shared, systemd=SYSTEMD, network=network)
         )
-        words = ["lxc-start", "--foreground", *self._where, "--rcfile", str(config), "--logfile", str(folder / "log")]
-        self._running = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+        argv = [
+            "lxc-start",
+            "--foreground",
+            *self._lxc_options,
+            "--rcfile",
+            str(config),
+            "--logfile",
+            str(directory / "log"),
+        ]
+        self._running = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
     def boot(self) -> None:
         """Wait until services can be started; what keeps packages from doing so here is no part of the copy."""
@@ -66,25 +74,25 @@ class BootedCopy:
         eventually("it has booted", lambda: self("systemctl is-system-running").text.strip() in up, 60)
         self.ok("rm -f /usr/sbin/policy-rc.d /var/lib/man-db/auto-update")
 
-    def __call__(self, line: str) -> Said:
+    def __call__(self, line: str) -> ShellResult:
         """Have its root run a line of shell."""
         variables = [word for name, value in ENVIRONMENT.items() for word in ("--set-var", f"{name}={value}")]
-        words = ["lxc-attach", *self._where, "--clear-env", *variables, "--", "sh", "-c", f"exec 2>&1; {line}"]
+        argv = ["lxc-attach", *self._lxc_options, "--clear-env", *variables, "--", "sh", "-c", f"exec 2>&1; {line}"]
         done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
+            argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
             timeout=COMMAND_TIMEOUT_S, check=False,
         )  # fmt: skip
-        return Said(done.returncode, done.stdout)
+        return ShellResult(done.returncode, done.stdout)
 
     def ok(self, line: str) -> str:
         """Do so, and return what it printed; it must end well."""
-        said = self(line)
-        assert said.code == 0, f"{line}\n{said.text}"
-        return said.text
+        result = self(line)
+        assert result.code == 0, f"{line}\n{result.text}"
+        return result.text
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Pull the plug. Its files are the caller's to remove."""
-        subprocess.run(["lxc-stop", "--kill", *self._where], capture_output=True, check=False)
+        subprocess.run(["lxc-stop", "--kill", *self._lxc_options], capture_output=True, check=False)
         with suppress(subprocess.TimeoutExpired):
             self._running.wait(10)
         self._running.kill()

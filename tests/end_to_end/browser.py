@@ -31,24 +31,24 @@ class Browser:
         assert BROWSER is not None
         self._profile = tempfile.mkdtemp(prefix="fofoca-browser-")
         commands, self._to = os.pipe()
-        self._from, answers = os.pipe()
-        script = f'exec 3<&{commands} 4>&{answers}; exec "$@"'
-        words = ["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--remote-debugging-pipe"]
-        words += [f"--user-data-dir={self._profile}", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-        words += [f"--window-size={width},{height}", *(["--blink-settings=preferredColorScheme=0"] if dark else [])]
+        self._from, responses = os.pipe()
+        script = f'exec 3<&{commands} 4>&{responses}; exec "$@"'
+        options = ["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--remote-debugging-pipe"]
+        options += [f"--user-data-dir={self._profile}", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+        options += [f"--window-size={width},{height}", *(["--blink-settings=preferredColorScheme=0"] if dark else [])]
         self._process = subprocess.Popen(
-            ["bash", "-c", script, "bash", BROWSER, *words, "about:blank"],
-            pass_fds=(commands, answers), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+            ["bash", "-c", script, "bash", BROWSER, *options, "about:blank"],
+            pass_fds=(commands, responses), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             start_new_session=True,
         )  # fmt: skip
         os.close(commands)
-        os.close(answers)
+        os.close(responses)
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._from, selectors.EVENT_READ)
         self._buffer = bytearray()
         self._count = 0
         self._session: str | None = None
-        self.complaints: list[str] = []
+        self.console_errors: list[str] = []
         self._dropped = 0
         self._attach()
 
@@ -83,31 +83,31 @@ class Browser:
         os.write(self._to, json.dumps(message).encode() + b"\0")
         deadline = time.monotonic() + TIMEOUT_S
         while True:
-            answer = self._next(deadline)
-            if answer.get("id") == self._count:
-                assert "error" not in answer, f"{method}: {answer['error']}"
-                return dict(answer["result"])
-            self._note(answer)
+            response = self._next(deadline)
+            if response.get("id") == self._count:
+                assert "error" not in response, f"{method}: {response['error']}"
+                return dict(response["result"])
+            self._record_event(response)
 
     def _next(self, deadline: float) -> dict[str, Any]:
         while b"\0" not in self._buffer:
             assert self._selector.select(max(0.0, deadline - time.monotonic())), "the browser does not answer"
-            piece = os.read(self._from, 1 << 16)
-            assert piece, "the browser is gone"
-            self._buffer += piece
+            chunk = os.read(self._from, 1 << 16)
+            assert chunk, "the browser is gone"
+            self._buffer += chunk
         message, _, rest = bytes(self._buffer).partition(b"\0")
         self._buffer = bytearray(rest)
         return dict(json.loads(message))
 
-    def _note(self, event: dict[str, Any]) -> None:
+    def _record_event(self, event: dict[str, Any]) -> None:
         """Keep what a developer would see in the console as trouble: errors, and what the policy forbade."""
-        told = event.get("params", {})
+        parameters = event.get("params", {})
         if event.get("method") == "Runtime.exceptionThrown":
-            self.complaints.append(json.dumps(told["exceptionDetails"]))
-        if event.get("method") == "Log.entryAdded" and NETWORK_CHANGED in told["entry"]["text"]:
+            self.console_errors.append(json.dumps(parameters["exceptionDetails"]))
+        if event.get("method") == "Log.entryAdded" and NETWORK_CHANGED in parameters["entry"]["text"]:
             self._dropped += 1
-        elif event.get("method") == "Log.entryAdded" and told["entry"]["level"] == "error":
-            self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url', '')}")
+        elif event.get("method") == "Log.entryAdded" and parameters["entry"]["level"] == "error":
+            self.console_errors.append(f"{parameters['entry']['text']} {parameters['entry'].get('url', '')}")
 
     def open(self, url: str) -> None:
         """Load a page whole: what was on its way while another test made a bridge is dropped by the browser."""
@@ -172,7 +172,7 @@ class Browser:
         """As on a screen of this size, also one narrower than any window."""
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
-    def shade(self, name: str) -> None:
+    def set_color_scheme(self, name: str) -> None:
         """`light` or `dark`, as the system would say."""
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": name}])
 

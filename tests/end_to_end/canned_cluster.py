@@ -25,39 +25,39 @@ LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
 """An array of 100,000 tasks, and which of them failed."""
 
 
-class PreparedCluster:
+class CannedCluster:
     """Serves the page and the answers on loopback while it is entered; `url` leads to it."""
 
     def __init__(self, nodes: int) -> None:
-        self.answers = _Answers(nodes)
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self.answers))
+        self.responses = _CannedResponses(nodes)
+        self._server = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self.responses))
         self.url = f"http://127.0.0.1:{self._server.server_port}{PREFIX}"
 
-    def __enter__(self) -> PreparedCluster:
+    def __enter__(self) -> CannedCluster:
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.answers.silent.clear()
+        self.responses.silent.clear()
         self._server.shutdown()
         self._server.server_close()
 
 
-class _Answers:
+class _CannedResponses:
     """What a node would say, by path."""
 
     def __init__(self, nodes: int) -> None:
         self.now = time.time()
         self.silent = threading.Event()
         """While set, nothing is answered: a node that hangs."""
-        draw = random.Random(nodes)
-        self.nodes = [_node(number, nodes, draw) for number in range(1, nodes + 1)]
+        rng = random.Random(nodes)
+        self.nodes = [_node(number, nodes, rng) for number in range(1, nodes + 1)]
         self.names = [node["name"] for node in self.nodes]
-        self.jobs = self._make_jobs(draw)
+        self.jobs = self._make_jobs(rng)
 
-    def _make_jobs(self, draw: random.Random) -> list[dict[str, Any]]:
+    def _make_jobs(self, rng: random.Random) -> list[dict[str, Any]]:
         jobs = [
             self._job(LARGE, "nightly-tests", "failed", {"succeeded": 100_000 - len(FAILED_TASKS), "failed": 3}),
             self._job(13001, "crash-loop", "pending", {"pending": 1}, "resources"),
@@ -68,17 +68,17 @@ class _Answers:
         ]
         for number in range(20, 60):
             jobs.append(self._job(number * 1000 + 1, f"simulate-{number}", "running", {"running": 1}))
-            jobs[-1]["listed"] = [{**self._task(0, "running"), "node": draw.choice(self.names)}]
+            jobs[-1]["listed"] = [{**self._task(0, "running"), "node": rng.choice(self.names)}]
         return jobs[::-1]
 
     def _job(self, number: int, name: str, state: str, tasks: dict[str, int], waits_for: str = "") -> dict[str, Any]:
         ended = self.now - 600 if state in ("failed", "succeeded") else 0.0
-        asked = {"command": ["./run", "--all"], "image": "debian:13", "cpu_milli": 2000, "memory_bytes": 4 * GIB}
+        spec = {"command": ["./run", "--all"], "image": "debian:13", "cpu_milli": 2000, "memory_bytes": 4 * GIB}
         return {
             "id": number, "name": name, "home": self.names[0], "owner": "ana" if number % 2000 else "carla",
             "state": state, "submitted_unix_s": self.now - 4000 + number / 100, "tasks": tasks, "frozen": 0,
             "unhealthy": 0, "started_unix_s": 0.0, "ended_unix_s": ended, "waits_for": waits_for, "why": "",
-            "asked": asked, "listed": [],
+            "asked": spec, "listed": [],
         }  # fmt: skip
 
     def _task(self, index: int, state: str) -> dict[str, Any]:
@@ -102,8 +102,8 @@ class _Answers:
             "version": {"version": "1", "node": self.names[0], "cluster": "lab", "user": "admin", "role": "admin"},
             "nodes": self.nodes,
             "cluster": {"protected": True, "hosts_that_may_be_lost": 1, "members": []},
-            "jobs": self._chosen(query),
-            "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._line()},
+            "jobs": self._filter_jobs(query),
+            "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._queue()},
             "services": [{"name": "crash-loop", "state": "degraded", "ready": 0, "replicas": 1,
                           "instances": [{"job": 13001, "index": 0}]}],
             "schedules": [{"name": "backup", "doing": "", "runs": [{"job": 13001, "state": "failed"}]},
@@ -114,7 +114,7 @@ class _Answers:
             "usage": self._usage(),
         }.get(words[0])  # fmt: skip
 
-    def _chosen(self, query: dict[str, str]) -> list[dict[str, Any]]:
+    def _filter_jobs(self, query: dict[str, str]) -> list[dict[str, Any]]:
         states, ids = query.get("state", "").split(","), query.get("ids", "").split(",")
         jobs = [
             job for job in self.jobs
@@ -122,11 +122,11 @@ class _Answers:
         ]  # fmt: skip
         return jobs[: int(query.get("limit", 10_000))]
 
-    def _line(self) -> list[dict[str, Any]]:
+    def _queue(self) -> list[dict[str, Any]]:
         return [{
-            "job": job, "home": self.names[0], "wanted": 1, "priority": 0, "position": place, "owner": "ana",
+            "job": job, "home": self.names[0], "wanted": 1, "priority": 0, "position": position, "owner": "ana",
             "account": "", "waiting_s": 3900.0, "quota": "", "start_in_s": None, "making_room": 0,
-        } for place, job in enumerate((13001, 14001), 1)]  # fmt: skip
+        } for position, job in enumerate((13001, 14001), 1)]  # fmt: skip
 
     def _events(self, query: dict[str, str]) -> list[dict[str, Any]]:
         kinds = ["task.restarted"] * 7 if "kind" in query else ["node.joined", "node.lost", "node.back", "task.started"]
@@ -198,9 +198,9 @@ def _sum(nodes: list[dict[str, Any]], part: str, share: float) -> dict[str, int]
     return {unit: int(share * sum(node[part][unit] for node in nodes)) for unit in _amounts(1)}
 
 
-def _node(number: int, total: int, draw: random.Random) -> dict[str, Any]:
+def _node(number: int, total: int, rng: random.Random) -> dict[str, Any]:
     rack = (number - 1) // PER_RACK + 1
-    share, used = draw.choice((0.2, 0.5, 0.8, 0.9, 1.0)), draw.random()
+    share, used = rng.choice((0.2, 0.5, 0.8, 0.9, 1.0)), rng.random()
     whole = _amounts(1)
     few = total < PER_RACK
     return {
@@ -215,7 +215,7 @@ def _node(number: int, total: int, draw: random.Random) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _handler(answers: _Answers) -> type[BaseHTTPRequestHandler]:
+def _handler(responses: _CannedResponses) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             url = urlsplit(self.path)
@@ -223,14 +223,14 @@ def _handler(answers: _Answers) -> type[BaseHTTPRequestHandler]:
                 file = PAGE / (url.path.removeprefix(PREFIX) or INDEX)
                 self._send(file.read_bytes() if file.is_file() else b"", TYPES.get(file.suffix, "text/plain"))
                 return
-            while answers.silent.is_set():
+            while responses.silent.is_set():
                 time.sleep(0.1)
             if url.path.endswith("/logs"):
                 self._send(b"collecting 17 tests\n\x1b[32mok\x1b[0m test_names\n\x1b[31mFAILED\x1b[0m test_totals\n",
                            "text/plain", {"x-ended": "1", "x-attempt": "1"})  # fmt: skip
                 return
             query = {name: values[-1] for name, values in parse_qs(url.query).items()}
-            self._send(json.dumps(answers.answer(url.path, query)).encode(), "application/json")
+            self._send(json.dumps(responses.answer(url.path, query)).encode(), "application/json")
 
         def _send(self, body: bytes, kind: str, more: dict[str, str] | None = None) -> None:
             self.send_response(200)

@@ -27,9 +27,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.base.host import cgroups
-from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
-from tests.end_to_end.command_line import CommandLine, eventually, files_below, remains_of
+from tests.end_to_end.command_line import CommandLine, eventually, files_below, lab_leftovers
 
 SMALL = ("--image", "busybox", "--cpu", "10m", "--memory", "16M", "--attempts", "1")
 KINDS: dict[str, tuple[tuple[str, ...], str]] = {
@@ -55,19 +55,23 @@ class Node:
         self.lab = lab
         records = json.loads(Path(f"/run/fofoca-lab-{lab.lab}/lab.json").read_text())["nodes"]
         record = next(each for each in records if each["name"] == name)
-        self.keeper: int = record["keeper_pid"]
+        self.init_pid: int = record["keeper_pid"]
         self.data = Path(record["data"])
         self.netns: str = record["netns"]
         self.groups = [each.mount / f"fofoca-lab-{lab.lab}" / name for each in cgroups.detect().hierarchies]
 
-    def holds(self) -> Counter[str]:
+    def resources_in_use(self) -> Counter[str]:
         """All of it, a line each; of things that are alike their number."""
         return Counter(
             [
                 *self.control_groups(),
                 *self.mounts(),
                 *self.interfaces(),
-                *(f"firewall: {line}" for line in self.output("nft", "list", "ruleset").splitlines() if elements(line)),
+                *(
+                    f"firewall: {line}"
+                    for line in self.output("nft", "list", "ruleset").splitlines()
+                    if has_dynamic_state(line)
+                ),
                 *self.files(),
                 *self.loop_devices(),
                 *self.processes(),
@@ -86,10 +90,10 @@ class Node:
 
     def mounts(self) -> Iterator[str]:
         """Other labs' network namespaces are mounted here, too, if they were there first."""
-        for line in Path(f"/proc/{self.keeper}/mountinfo").read_text().splitlines():
-            place = line.split()[4]
-            if not place.startswith("/run/netns/"):
-                yield f"mount {place}"
+        for line in Path(f"/proc/{self.init_pid}/mountinfo").read_text().splitlines():
+            mount_point = line.split()[4]
+            if not mount_point.startswith("/run/netns/"):
+                yield f"mount {mount_point}"
 
     def interfaces(self) -> Iterator[str]:
         for each in json.loads(self.output("ip", "-j", "link")):
@@ -102,7 +106,7 @@ class Node:
             if not name.startswith(("output/", "programs/", "ledger.", "network/rest-", f"containers/{PREFIX}")):
                 yield f"file {name}"
         for top in ("containers", "staging", "mounts", "secrets"):
-            root = Path(f"/proc/{self.keeper}/root{self.data}") / top
+            root = Path(f"/proc/{self.init_pid}/root{self.data}") / top
             entries = [entry.name for entry in root.iterdir()] if root.is_dir() else []
             yield from (f"folder {top}/{name}" for name in entries if not name.startswith(PREFIX))
         yield from (f"lock {path}" for path in files_below(Path(f"/run/lxc/lock/{self.data}".replace("//", "/"))))
@@ -117,12 +121,12 @@ class Node:
         """All below the node's first one, to which orphans fall; zombies too."""
         for entry in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if self.keeper in ancestors(int(entry.name)):
+                if self.init_pid in ancestors(int(entry.name)):
                     yield f"process {(entry / 'comm').read_text().strip()}"
 
     def agent(self) -> int:
         """Its pid; 0 while there is none."""
-        for word in Path(f"/proc/{self.keeper}/task/{self.keeper}/children").read_text().split():
+        for word in Path(f"/proc/{self.init_pid}/task/{self.init_pid}/children").read_text().split():
             with suppress(OSError):
                 if b"\0agent\0" in Path(f"/proc/{word}/cmdline").read_bytes():
                     return int(word)
@@ -130,8 +134,8 @@ class Node:
 
     def descriptors(self) -> Iterator[str]:
         """Those of the agent but connections, which come and go."""
-        folder = Path(f"/proc/{self.agent()}/fd")
-        for entry in folder.iterdir():
+        directory = Path(f"/proc/{self.agent()}/fd")
+        for entry in directory.iterdir():
             with suppress(OSError):
                 target = re.sub(r"\d+", "N", os.readlink(entry))
                 if not target.startswith("socket:") and "/programs" not in target:
@@ -157,7 +161,7 @@ class Node:
         return sorted(pids)
 
 
-def elements(line: str) -> bool:
+def has_dynamic_state(line: str) -> bool:
     """What comes and goes in tables: the rules themselves never change."""
     return "elements" in line or "limit" in line
 
@@ -177,12 +181,12 @@ def parent_of(pid: int) -> int:
 class Storm:
     """Waves of jobs, and what befalls them."""
 
-    def __init__(self, node: Node, chance: random.Random) -> None:
+    def __init__(self, node: Node, rng: random.Random) -> None:
         self.node = node
-        self.chance = chance
+        self.rng = rng
         self.jobs: list[int] = []
         self.kills: Counter[str] = Counter()
-        self.kinds = [kind for kind in KINDS if kind != "scratch" or not scratch_obstacle()]
+        self.kinds = [kind for kind in KINDS if kind != "scratch" or not scratch_unavailable_reason()]
 
     def submit(self, kind: str, count: int) -> int:
         options, line = KINDS[kind]
@@ -197,34 +201,34 @@ class Storm:
             return [task["state"] for task in self.node.lab.job(job)["tasks"]]
         return []
 
-    def begin(self) -> None:
+    def warm_up(self) -> None:
         """One container of each kind, killed in every way, so that all that is made once is there."""
         for kind in self.kinds:
             self.submit(kind, 1)
-        lasting = len(self.kinds) - 1
-        eventually("all kinds run", lambda: self.node.started() >= lasting, QUIET_TIMEOUT_S)
-        self.end()
+        long_running = len(self.kinds) - 1
+        eventually("all kinds run", lambda: self.node.started() >= long_running, QUIET_TIMEOUT_S)
+        self.cancel_all()
 
     def wave(self, count: int) -> None:
-        kinds = self.chance.sample(self.kinds, min(KINDS_OF_A_WAVE, count))
+        kinds = self.rng.sample(self.kinds, min(KINDS_OF_A_WAVE, count))
         amounts = dict.fromkeys(kinds, count // len(kinds))
         amounts[kinds[0]] += count % len(kinds)
         jobs = [self.submit(kind, amount) for kind, amount in amounts.items()]
-        until = time.monotonic() + self.chance.uniform(1.5, 3.0)
+        until = time.monotonic() + self.rng.uniform(1.5, 3.0)
         while time.monotonic() < until:
-            self.shoot(self.chance.choice(VICTIMS))
-            time.sleep(self.chance.uniform(0.0, 0.15))
-            if self.chance.random() < 0.05:
+            self.kill_random_process(self.rng.choice(VICTIMS))
+            time.sleep(self.rng.uniform(0.0, 0.15))
+            if self.rng.random() < 0.05:
                 self.kill_agent()
-            if self.chance.random() < 0.03:
-                self.node.lab("cancel", self.chance.choice(jobs))
-        self.end()
+            if self.rng.random() < 0.03:
+                self.node.lab("cancel", self.rng.choice(jobs))
+        self.cancel_all()
 
-    def shoot(self, victim: str) -> None:
+    def kill_random_process(self, victim: str) -> None:
         containers = self.node.containers()
         if not containers:
             return
-        directory = self.chance.choice(containers)
+        directory = self.rng.choice(containers)
         with suppress(OSError, ValueError, IndexError):
             os.kill(self.target(directory, victim), signal.SIGKILL)
             self.kills[victim] += 1
@@ -238,21 +242,21 @@ class Storm:
             return monitors[0]
         if victim == "supervisor":
             parent = parent_of(monitors[0])
-            if parent == self.node.keeper:
+            if parent == self.node.init_pid:
                 raise ValueError("an orphan: its supervisor is dead already")
             return parent
         inside = [pid for pid in pids if pid not in monitors]
-        return inside[0] if victim == "init" else self.chance.choice(inside)
+        return inside[0] if victim == "init" else self.rng.choice(inside)
 
     def kill_agent(self) -> None:
         self.node.lab.ok("lab", "kill", "n1")
         eventually("the agent is gone", lambda: self.node.agent() == 0)
-        time.sleep(self.chance.uniform(0.0, 0.5))
+        time.sleep(self.rng.uniform(0.0, 0.5))
         self.node.lab.ok("lab", "start", "n1")
         eventually("the agent is back", lambda: self.node.lab("nodes").code == 0, 60)
         self.kills["agent"] += 1
 
-    def end(self) -> None:
+    def cancel_all(self) -> None:
         self.node.lab("cancel", *self.jobs)  # some may have ended
         self.node.lab("wait", *self.jobs, "--timeout", f"{QUIET_TIMEOUT_S:g}s", timeout_s=2 * QUIET_TIMEOUT_S)
         for job in self.jobs:
@@ -262,31 +266,31 @@ class Storm:
 
 def census(lab: CommandLine, containers: int, together: int, seed: int) -> list[str]:
     """Differences, a line each: what is there more than before the storm, or less."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     lab.ok("lab", "up", "--nodes", 1, "--cpu", "8", "--memory", "4G", timeout_s=120)
     node = Node(lab)
-    storm = Storm(node, chance)
-    storm.begin()
+    storm = Storm(node, rng)
+    storm.warm_up()
     storm.kill_agent()
     time.sleep(1.0)
     eventually("the first containers are gone", lambda: not node.containers(), QUIET_TIMEOUT_S)
-    before = node.holds()
+    before = node.resources_in_use()
     run = 0
     while run < containers:
         count = min(together, containers - run)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         storm.wave(count)
         run += count
-        print(f"{run} containers, the last {count} in {time.monotonic() - began_s:.1f} s", file=sys.stderr)
+        print(f"{run} containers, the last {count} in {time.monotonic() - started_s:.1f} s", file=sys.stderr)
     storm.kill_agent()
     deadline = time.monotonic() + QUIET_TIMEOUT_S
-    while (differences := compared(before, node.holds())) and time.monotonic() < deadline:
+    while (differences := diff_resources(before, node.resources_in_use())) and time.monotonic() < deadline:
         time.sleep(0.5)
     print(f"seed {seed}: {run} containers, killed: {dict(sorted(storm.kills.items()))}", file=sys.stderr)
     return differences
 
 
-def compared(before: Counter[str], after: Counter[str]) -> list[str]:
+def diff_resources(before: Counter[str], after: Counter[str]) -> list[str]:
     more = [f"left: {line} ({count} times)" for line, count in sorted((after - before).items())]
     return more + [f"gone: {line} ({count} times)" for line, count in sorted((before - after).items())]
 
@@ -302,7 +306,7 @@ def main(arguments: list[str]) -> int:
         differences = census(lab, options.containers, options.together, options.seed)
     finally:
         lab("lab", "down")
-    differences += remains_of(lab.lab)
+    differences += lab_leftovers(lab.lab)
     print("\n".join(differences) or "nothing is left")
     return 1 if differences else 0
 

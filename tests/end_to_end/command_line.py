@@ -16,13 +16,13 @@ from typing import Any
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
 COMMAND_TIMEOUT_S = 90
-PATIENCE = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
+TIMEOUT_FACTOR = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
 """How many times longer than usual everything may take: an emulated machine is slow, and a busy one is, too."""
 POLL_S = 0.1
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """How a command ended."""
 
     code: int
@@ -41,13 +41,13 @@ class CommandLine:
     lab: str
     environment: dict[str, str] = field(default_factory=dict)
 
-    def __call__(self, *words: object, stdin: str = "", timeout_s: float = COMMAND_TIMEOUT_S) -> Ran:
+    def __call__(self, *words: object, stdin: str = "", timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         done = subprocess.run(
-            [FOFOCA, *map(str, words)], input=stdin, capture_output=True, text=True, timeout=timeout_s * PATIENCE,
+            [FOFOCA, *map(str, words)], input=stdin, capture_output=True, text=True, timeout=timeout_s * TIMEOUT_FACTOR,
             env=self.full_environment(), check=False,
         )  # fmt: skip
         assert "Traceback" not in done.stderr, done.stderr
-        return Ran(done.returncode, done.stdout, done.stderr)
+        return CommandResult(done.returncode, done.stdout, done.stderr)
 
     def start(self, *words: object, output: Path | None = None) -> subprocess.Popen[str]:
         """`output`: a file for what it prints, however much that is."""
@@ -57,7 +57,7 @@ class CommandLine:
                 env=self.full_environment(), start_new_session=True,
             )  # fmt: skip
 
-    def ok(self, *words: object, **options: Any) -> Ran:
+    def ok(self, *words: object, **options: Any) -> CommandResult:
         ran = self(*words, **options)
         assert ran.code == 0, f"{' '.join(map(str, words))}: {ran.code} {ran.err} {ran.out}"
         return ran
@@ -69,29 +69,29 @@ class CommandLine:
         return int(ran.out)
 
     def job(self, job_id: int) -> dict[str, Any]:
-        answer: dict[str, Any] = self.ok("job", job_id, "--json").json
-        return answer
+        response: dict[str, Any] = self.ok("job", job_id, "--json").json
+        return response
 
     def task(self, job_id: int, index: int = 0) -> dict[str, Any]:
         return next(task for task in self.job(job_id)["tasks"] if task["index"] == index)
 
-    def nodes(self, asked: str | None = None) -> dict[str, dict[str, Any]]:
-        where = ["--node-api", asked] if asked else []
+    def nodes(self, via_node: str | None = None) -> dict[str, dict[str, Any]]:
+        where = ["--node-api", via_node] if via_node else []
         return {node["name"]: node for node in self.ok("nodes", "--json", *where).json}
 
     def full_environment(self) -> dict[str, str]:
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("FOFOCA_")}
-        return {**kept, "FOFOCA_LAB": self.lab, **self.environment}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOFOCA_")}
+        return {**inherited, "FOFOCA_LAB": self.lab, **self.environment}
 
 
-def eventually(what: str, holds: Callable[[], Any], timeout_s: float = 30.0) -> Any:
+def eventually(description: str, condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
     """Ask until the answer is true; the answer. Real clusters need a moment."""
-    deadline = time.monotonic() + timeout_s * PATIENCE
+    deadline = time.monotonic() + timeout_s * TIMEOUT_FACTOR
     while True:
-        answer = holds()
-        if answer:
-            return answer
-        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
+        value = condition()
+        if value:
+            return value
+        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {description}"
         time.sleep(POLL_S)
 
 
@@ -104,17 +104,17 @@ def stop(process: subprocess.Popen[str]) -> None:
 
 def files_below(top: Path) -> list[Path]:
     """Every file below a directory; what vanishes while one looks is left out, as `Path.rglob` does not."""
-    return [Path(folder) / name for folder, _, names in os.walk(top) for name in names]
+    return [Path(directory) / name for directory, _, names in os.walk(top) for name in names]
 
 
-def remains_of(lab: str) -> list[str]:
+def lab_leftovers(lab: str) -> list[str]:
     """What a lab has left on this machine."""
     from node.lab import cleanup
 
     before = os.environ.get("FOFOCA_LAB")
     os.environ["FOFOCA_LAB"] = lab
     try:
-        return list(cleanup.remains())
+        return list(cleanup.leftovers())
     finally:
         if before is None:
             del os.environ["FOFOCA_LAB"]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.end_to_end.agents import Agents
-from tests.end_to_end.command_line import CommandLine, remains_of
+from tests.end_to_end.command_line import CommandLine, lab_leftovers
 
 
 @pytest.hookimpl(wrapper=True)
@@ -27,7 +27,7 @@ def lab_name() -> Iterator[str]:
     name = "t" + os.environ.get("PYTEST_XDIST_WORKER", "main") + str(os.getpid() % 10_000)
     yield name
     CommandLine(name)("lab", "down")
-    assert remains_of(name) == []
+    assert lab_leftovers(name) == []
 
 
 @pytest.fixture(scope="module")

@@ -30,48 +30,50 @@ def headers(site: str, **more: str) -> dict[str, str]:
             "X-Memory-Limit": "16", "X-CPU-Limit": "10", **more}  # fmt: skip
 
 
-def get(door: str, fields: dict[str, str], path: str = "/", begun: Path | None = None) -> str:
+def get(gateway: str, fields: dict[str, str], path: str = "/", started_marker: Path | None = None) -> str:
     """Return status and body, or what went wrong."""
-    connection = http.client.HTTPConnection(door, timeout=TIMEOUT_S)
+    connection = http.client.HTTPConnection(gateway, timeout=TIMEOUT_S)
     try:
         connection.request("GET", path, headers=fields)
-        answer = connection.getresponse()
-        if begun is not None:
-            begun.touch()
-        return f"{answer.status} {answer.read().decode()}"
+        response = connection.getresponse()
+        if started_marker is not None:
+            started_marker.touch()
+        return f"{response.status} {response.read().decode()}"
     except (OSError, http.client.HTTPException) as error:
         return f"{type(error).__name__}: {error}"
     finally:
         connection.close()
 
 
-def many(count: int, site: str, doors: list[str], **more: str) -> Counter[str]:
-    answers: list[str] = []
+def many(count: int, site: str, gateways: list[str], **more: str) -> Counter[str]:
+    responses: list[str] = []
     start = threading.Barrier(count)
 
-    def ask(door: str) -> None:
+    def send_request(gateway: str) -> None:
         start.wait()
-        answers.append(get(door, headers(site, **more)))
+        responses.append(get(gateway, headers(site, **more)))
 
-    threads = [threading.Thread(target=ask, args=(doors[number % len(doors)],)) for number in range(count)]
+    threads = [
+        threading.Thread(target=send_request, args=(gateways[number % len(gateways)],)) for number in range(count)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return Counter(answers)
+    return Counter(responses)
 
 
-def loop(site: str, door: str, until: Path) -> Counter[str]:
-    answers: Counter[str] = Counter()
+def loop(site: str, gateway: str, until: Path) -> Counter[str]:
+    responses: Counter[str] = Counter()
     while not until.exists():
-        answers[get(door, headers(site))] += 1
+        responses[get(gateway, headers(site))] += 1
         until.with_name("asking").touch()
         time.sleep(0.005)
-    return answers
+    return responses
 
 
-def slow(site: str, door: str, file: Path) -> Counter[str]:
-    return Counter([get(door, headers(site), "/cgi-bin/slow", file.with_name("asking"))])
+def slow(site: str, gateway: str, file: Path) -> Counter[str]:
+    return Counter([get(gateway, headers(site), "/cgi-bin/slow", file.with_name("asking"))])
 
 
 if __name__ == "__main__":

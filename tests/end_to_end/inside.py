@@ -23,7 +23,7 @@ def loop_files(below: Path) -> list[str]:
     return [file for file in files if file.startswith(f"{below}/")]
 
 
-class Inside:
+class ContainerShell:
     """Runs shell lines in containers of one runtime."""
 
     def __init__(self, runtime: LxcRuntime, image: Path) -> None:
@@ -50,8 +50,8 @@ class Inside:
         await self.runtime.prepare(spec)
         await self.runtime.start(spec)
         with trio.fail_after(60):
-            ending = await self.runtime.wait(spec.name)
-        return ending, self.output(spec.name)
+            exit_status = await self.runtime.wait(spec.name)
+        return exit_status, self.output(spec.name)
 
     def output(self, name: str) -> str:
         streams = [self.runtime.read_log(name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]

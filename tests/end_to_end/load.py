@@ -60,7 +60,7 @@ class Load:
     def __exit__(self, *_: object) -> None:
         stop(self._process)
 
-    def end(self) -> dict[str, Any]:
+    def stop(self) -> dict[str, Any]:
         out, _ = self._process.communicate("", timeout=60)
-        answers: dict[str, Any] = json.loads(out)
-        return answers
+        results: dict[str, Any] = json.loads(out)
+        return results

@@ -25,12 +25,12 @@ Series = dict[tuple[str, tuple[tuple[str, str], ...]], tuple[float, bool]]
 """Of each series its value, and whether it grows with time."""
 
 
-def scraped(nodes: Mapping[str, str]) -> Series:
+def scrape(nodes: Mapping[str, str]) -> Series:
     """All that the agents tell now; `nodes`: their addresses by name."""
     series: Series = {}
     for name, address in nodes.items():
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
-            text = answer.read().decode()
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:
+            text = response.read().decode()
         for family in text_string_to_metric_families(text):
             grows = family.type in ("counter", "histogram") or family.name.endswith("_wait_seconds")
             for sample in family.samples:
@@ -43,11 +43,11 @@ def names(series: Series) -> set[str]:
     return {name for name, _ in series}
 
 
-def hour_of(nodes: Mapping[str, str]) -> list[dict[str, str]]:
+def extrapolate_hour(nodes: Mapping[str, str]) -> list[dict[str, str]]:
     """Scrape twice; return series for promtool that go on in the same way."""
-    before, began_s = scraped(nodes), time.monotonic()
+    before, started_s = scrape(nodes), time.monotonic()
     time.sleep(BETWEEN_S)
-    after, minutes = scraped(nodes), (time.monotonic() - began_s) / 60
+    after, minutes = scrape(nodes), (time.monotonic() - started_s) / 60
     series = [{"series": f'up{{job="fofoca",instance="{name}"}}', "values": f"1x{MINUTES}"} for name in nodes]
     for (name, labels), (value, grows) in after.items():
         then = before.get((name, labels), (value, grows))[0]
@@ -57,7 +57,7 @@ def hour_of(nodes: Mapping[str, str]) -> list[dict[str, str]]:
     return series
 
 
-def alerts_after_an_hour(series: list[dict[str, str]], folder: Path) -> dict[str, str]:
+def alerts_after_an_hour(series: list[dict[str, str]], directory: Path) -> dict[str, str]:
     """The severity of each alert that fires then: promtool says what it got in place of nothing."""
     test = {
         "interval": "1m",
@@ -70,10 +70,10 @@ def alerts_after_an_hour(series: list[dict[str, str]], folder: Path) -> dict[str
             }
         ],
     }
-    path = folder / "hour.test.yml"
+    path = directory / "hour.test.yml"
     path.write_text(json.dumps({"rule_files": [str(RULES / "fofoca.rules.yml")], "tests": [test]}))  # YAML, too
     done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
-    told = done.stdout + done.stderr
-    alerts = dict(re.findall(r'{alertname=\\*"(\w+)\\*", severity=\\*"(\w+)\\*"}', told))
-    assert (done.returncode == 0) is not bool(alerts), told
+    output = done.stdout + done.stderr
+    alerts = dict(re.findall(r'{alertname=\\*"(\w+)\\*", severity=\\*"(\w+)\\*"}', output))
+    assert (done.returncode == 0) is not bool(alerts), output
     return alerts

@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from tests.end_to_end.command_line import CommandLine, eventually, remains_of
+from tests.end_to_end.command_line import CommandLine, eventually, lab_leftovers
 from tests.end_to_end.small_disk import SmallDisk
 
 RULES = Path(__file__).parents[2] / "packaging" / "prometheus"
@@ -36,7 +36,7 @@ QUIET_S = 40.0
 """So long after a fault is mended its alerts may go on."""
 
 
-class Pace(NamedTuple):
+class AlertTiming(NamedTuple):
     """How patient the alerts are: `for` how long a fault has to last, over which time they count, and how long a wait
     is long to them. Counts are lowered to match. Their conditions are otherwise those of packaging/prometheus."""
 
@@ -53,55 +53,55 @@ class Pace(NamedTuple):
         return re.sub(r"> (900|60)\b", f"> {self.long_s}", text)
 
 
-class WatchedLab:
+class MonitoredLab:
     """n1 is left alone, n2 has a small disk. Alerts are named with the node they are about, where it is one."""
 
-    def __init__(self, fofoca: CommandLine, folder: Path, pace: Pace) -> None:
-        self.fofoca, self.folder, self.pace = fofoca, folder, pace
+    def __init__(self, fofoca: CommandLine, directory: Path, timing: AlertTiming) -> None:
+        self.fofoca, self.directory, self.timing = fofoca, directory, timing
         fofoca.ok("lab", "up", "--nodes", NODES, timeout_s=120)
         self.disk = SmallDisk(fofoca, "n2")
         record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
-        places = {node["name"]: (node["loopback"], node["api_port"]) for node in record["nodes"]}
-        prefix = places["n1"][0].rpartition(".")[0]  # no node of this lab has the last address below it
-        self.url_of_n2 = f"http://{places['n2'][0]}:{places['n2'][1]}"
+        endpoints = {node["name"]: (node["loopback"], node["api_port"]) for node in record["nodes"]}
+        prefix = endpoints["n1"][0].rpartition(".")[0]  # no node of this lab has the last address below it
+        self.url_of_n2 = f"http://{endpoints['n2'][0]}:{endpoints['n2'][1]}"
         self._url = f"http://{prefix}.254:{PORT}/api/v1"
-        (folder / "fofoca.rules.yml").write_text(pace.rules())
+        (directory / "fofoca.rules.yml").write_text(timing.rules())
         targets = [
-            {"targets": [f"{host}:{port}"], "labels": {"instance": name}} for name, (host, port) in places.items()
+            {"targets": [f"{host}:{port}"], "labels": {"instance": name}} for name, (host, port) in endpoints.items()
         ]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["fofoca.rules.yml"],
             "scrape_configs": [{"job_name": "fofoca", "static_configs": targets}],
         }
-        (folder / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
-        self._log = (folder / "log").open("wb")
+        (directory / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
+        self._log = (directory / "log").open("wb")
         self._server = subprocess.Popen(
-            ["prometheus", f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data",
+            ["prometheus", f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/data",
              f"--web.listen-address={prefix}.254:{PORT}", "--log.level=error"],
             stdout=self._log, stderr=self._log,
         )  # fmt: skip
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._server.terminate()
         self._server.wait(timeout=20)
         self._log.close()
 
-    def up(self) -> bool:
+    def all_agents_up(self) -> bool:
         """Whether all agents answer Prometheus."""
-        samples = self._ask("query?query=sum(up)").get("result") or [{"value": [0, "0"]}]
+        samples = self._query("query?query=sum(up)").get("result") or [{"value": [0, "0"]}]
         return bool(samples[0]["value"][1] == str(NODES))
 
     def fired(self, within_s: float) -> set[str]:
         """The alerts that fired in the last so many seconds."""
         query = quote(f'last_over_time(ALERTS{{alertstate="firing"}}[{math.ceil(within_s)}s])')
-        alerts = [each["metric"] for each in self._ask(f"query?query={query}").get("result", [])]
+        alerts = [each["metric"] for each in self._query(f"query?query={query}").get("result", [])]
         return {" ".join(filter(None, (alert["alertname"], alert.get("instance")))) for alert in alerts}
 
-    def _ask(self, path: str) -> dict[str, Any]:
+    def _query(self, path: str) -> dict[str, Any]:
         try:
-            with urllib.request.urlopen(f"{self._url}/{path}", timeout=5) as answer:
-                return dict(json.load(answer)["data"])
+            with urllib.request.urlopen(f"{self._url}/{path}", timeout=5) as response:
+                return dict(json.load(response)["data"])
         except OSError:
             return {}
 
@@ -117,40 +117,40 @@ class WatchedLab:
 class Fault(NamedTuple):
     """What goes wrong, which alerts tell of it, and how it is mended."""
 
-    about: str
+    description: str
     alerts: frozenset[str]
-    make: Callable[[WatchedLab], object]
-    mend: Callable[[WatchedLab], object] = lambda lab: None
+    inject: Callable[[MonitoredLab], object]
+    repair: Callable[[MonitoredLab], object] = lambda lab: None
 
 
-def _hang(lab: WatchedLab) -> None:
+def _hang(lab: MonitoredLab) -> None:
     """First while it has something to write down, then while it starts containers."""
-    with lab.disk.hanging(2 * lab.pace.long_s + 2):
+    with lab.disk.hanging(2 * lab.timing.long_s + 2):
         lab.submit(*ON_N2, "--", "sleep", 600)
-    time.sleep(lab.pace.for_s + 3)
-    began_s = time.monotonic()
+    time.sleep(lab.timing.for_s + 3)
+    started_s = time.monotonic()
     for _ in range(HANG_ATTEMPTS):  # the hang may begin before the first start or after the last one
         lab.submit(*ON_N2, "--array", "0-9", "--", "sleep", 600)
-        with lab.disk.hanging(2 * lab.pace.long_s + 2):
+        with lab.disk.hanging(2 * lab.timing.long_s + 2):
             pass
-        time.sleep(lab.pace.for_s + 4)
-        if "FofocaStartsSlow n2" in lab.fired(time.monotonic() - began_s):
+        time.sleep(lab.timing.for_s + 4)
+        if "FofocaStartsSlow n2" in lab.fired(time.monotonic() - started_s):
             return
 
 
-def _put_clock_ahead(lab: WatchedLab) -> None:
+def _put_clock_ahead(lab: MonitoredLab) -> None:
     """Of n4, by an hour."""
-    (lab.folder / "sitecustomize.py").write_text(AHEAD)
+    (lab.directory / "sitecustomize.py").write_text(AHEAD)
     lab.fofoca.ok("lab", "kill", "--host", "n4")
-    CommandLine(lab.fofoca.lab, {"PYTHONPATH": str(lab.folder)}).ok("lab", "start", "n4")
+    CommandLine(lab.fofoca.lab, {"PYTHONPATH": str(lab.directory)}).ok("lab", "start", "n4")
 
 
-def _put_clock_right(lab: WatchedLab) -> None:
+def _put_clock_right(lab: MonitoredLab) -> None:
     lab.fofoca.ok("lab", "kill", "--host", "n4")
     lab.fofoca.ok("lab", "start", "n4")
 
 
-def _thrash(lab: WatchedLab) -> None:
+def _thrash(lab: MonitoredLab) -> None:
     """It may have so little that it waits for its own pages to be written out; v2 has a limit that slows tasks down."""
     if UNIFIED:
         words = ("--memory", "64M", "--memory-high", "8M", "--", "dd", "if=/dev/zero", "of=/dev/null", "bs=48M")
@@ -160,13 +160,13 @@ def _thrash(lab: WatchedLab) -> None:
     lab.submit(*ON_N1, *words)
 
 
-def _queue(lab: WatchedLab) -> None:
+def _queue(lab: MonitoredLab) -> None:
     """A job waits for room, and when there is some, the node that took it can't write down where it is to run."""
     words = (*SMALL, *ON_N3, "--cpu", 2, "--", "sleep", 600)
     before = lab.fofoca.submit(*words)
     lab.fofoca.submit("--node-api", lab.url_of_n2, *words)
     time.sleep(2)
-    with lab.disk.hanging(sum(lab.pace) + 8):
+    with lab.disk.hanging(sum(lab.timing) + 8):
         lab.fofoca.ok("cancel", before)
 
 
@@ -180,10 +180,10 @@ FAULTS = {
         lambda lab: lab.submit(
             *ON_N1, "--kind", "service", "--array", "0-19", "--restart-backoff", "1s", "--", "false"
         ),
-        WatchedLab.cancel_all,
+        MonitoredLab.cancel_all,
     ),
     "hangs": Fault(
-        "a disk that hangs", frozenset({"FofocaLedgerSlow n2", "FofocaStartsSlow n2"}), _hang, WatchedLab.cancel_all
+        "a disk that hangs", frozenset({"FofocaLedgerSlow n2", "FofocaStartsSlow n2"}), _hang, MonitoredLab.cancel_all
     ),
     "cut": Fault(
         "a network that is cut in two", frozenset({"FofocaClusterSplit", "FofocaNodeLost"}),
@@ -197,10 +197,10 @@ FAULTS = {
     "full": Fault(
         "a container that fills a disk", frozenset({"FofocaNodeUnfit n2"}),
         lambda lab: lab.submit(*ON_N2, "--", "sh", "-c", "cat /dev/zero >/fill; sleep 600"),
-        WatchedLab.cancel_all,
+        MonitoredLab.cancel_all,
     ),
     "thrashes": Fault(
-        "a task that has too little memory", frozenset({"FofocaMemoryPressure n1"}), _thrash, WatchedLab.cancel_all
+        "a task that has too little memory", frozenset({"FofocaMemoryPressure n1"}), _thrash, MonitoredLab.cancel_all
     ),
     "lost": Fault(
         "a host that is lost", frozenset({"FofocaNodeLost", "FofocaAgentDown n3"}),
@@ -211,42 +211,42 @@ FAULTS = {
         "a clock that is an hour ahead", frozenset({"FofocaNodeUnfit n4"}), _put_clock_ahead, _put_clock_right
     ),
     "queue": Fault(
-        "a job that has room and does not start", frozenset({"FofocaQueueStuck"}), _queue, WatchedLab.cancel_all
+        "a job that has room and does not start", frozenset({"FofocaQueueStuck"}), _queue, MonitoredLab.cancel_all
     ),
 }  # fmt: skip
 
 
 @contextmanager
-def watched(fofoca: CommandLine, folder: Path, pace: Pace) -> Iterator[WatchedLab]:
+def monitored_lab(fofoca: CommandLine, directory: Path, timing: AlertTiming) -> Iterator[MonitoredLab]:
     try:
-        lab = WatchedLab(fofoca, folder, pace)
+        lab = MonitoredLab(fofoca, directory, timing)
         try:
-            eventually("all agents are scraped", lab.up, 60)
+            eventually("all agents are scraped", lab.all_agents_up, 60)
             yield lab
         finally:
-            lab.end()
+            lab.stop()
     finally:
         fofoca("lab", "down")
 
 
 def main() -> None:
     fofoca = CommandLine("watched")
-    pace = Pace(for_s=10, window_s=30, long_s=5)
-    with TemporaryDirectory() as folder, watched(fofoca, Path(folder), pace) as lab:
+    timing = AlertTiming(for_s=10, window_s=30, long_s=5)
+    with TemporaryDirectory() as directory, monitored_lab(fofoca, Path(directory), timing) as lab:
         for fault in FAULTS.values():
-            print(f"{fault.about}: {', '.join(_told(lab, fault)) or 'nothing tells of it'}", flush=True)
-    print(*remains_of("watched"), sep="\n")
+            print(f"{fault.description}: {', '.join(_observe_alerts(lab, fault)) or 'nothing tells of it'}", flush=True)
+    print(*lab_leftovers("watched"), sep="\n")
 
 
-def _told(lab: WatchedLab, fault: Fault) -> list[str]:
+def _observe_alerts(lab: MonitoredLab, fault: Fault) -> list[str]:
     """Make a fault, and return the alerts that came and how soon, until a while after the last one that should."""
-    before, began_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
-    fault.make(lab)
-    while (age_s := time.monotonic() - began_s) < 2 * QUIET_S and not (fault.alerts <= set(seen) and age_s > QUIET_S):
+    before, started_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
+    fault.inject(lab)
+    while (age_s := time.monotonic() - started_s) < 2 * QUIET_S and not (fault.alerts <= set(seen) and age_s > QUIET_S):
         for alert in lab.fired(age_s) - before:
             seen.setdefault(alert, age_s)
         time.sleep(1)
-    fault.mend(lab)
+    fault.repair(lab)
     deadline_s = time.monotonic() + QUIET_S
     while lab.fired(2) and time.monotonic() < deadline_s:
         time.sleep(1)

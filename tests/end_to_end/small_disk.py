@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.end_to_end.command_line import CommandLine, eventually
 
 RESERVE_BYTES = 16 << 20
-ONTO_A_SMALL_DISK = """
+MOVE_TO_SMALL_DISK = """
 data=$1
 truncate -s 64M "$data.disk"
 mkfs.ext4 -q -F -m 0 "$data.disk"
@@ -34,21 +34,21 @@ class SmallDisk:
     what it writes there."""
 
     def __init__(self, lab: CommandLine, node: str = "n1", *, can_fill: bool = True) -> None:
-        folder = Path("/run") / f"fofoca-lab-{lab.lab}"
-        records = json.loads((folder / "lab.json").read_text())["nodes"]
+        directory = Path("/run") / f"fofoca-lab-{lab.lab}"
+        records = json.loads((directory / "lab.json").read_text())["nodes"]
         (record,) = (each for each in records if each["name"] == node)
-        self._keeper_pid, self._data = record["keeper_pid"], record["data"]
-        asked = ("nodes", "--node-api", f"http://{record['loopback']}:{record['api_port']}")
-        self.data = Path(f"/proc/{self._keeper_pid}/root{self._data}")
+        self._init_pid, self._data = record["keeper_pid"], record["data"]
+        probe_command = ("nodes", "--node-api", f"http://{record['loopback']}:{record['api_port']}")
+        self.data = Path(f"/proc/{self._init_pid}/root{self._data}")
         lab.ok("lab", "kill", node)
-        eventually("the agent is gone", lambda: lab(*asked).code != 0)
-        config = folder / f"{node}.toml"
+        eventually("the agent is gone", lambda: lab(*probe_command).code != 0)
+        config = directory / f"{node}.toml"
         text = config.read_text()
         settings = f"reserve_disk_bytes = {RESERVE_BYTES}\n" + "low_disk_bytes = 0\n" * can_fill
         config.write_text(text.replace("[resources]\n", f"[resources]\n{settings}"))
-        subprocess.run(self._inside(ONTO_A_SMALL_DISK), check=True, capture_output=True, timeout=60)
+        subprocess.run(self._inside(MOVE_TO_SMALL_DISK), check=True, capture_output=True, timeout=60)
         lab.ok("lab", "start", node)
-        eventually("the agent is back", lambda: lab(*asked).code == 0, 60)
+        eventually("the agent is back", lambda: lab(*probe_command).code == 0, 60)
 
     @contextmanager
     def hanging(self, seconds: float) -> Iterator[None]:
@@ -63,4 +63,4 @@ class SmallDisk:
         assert hang.returncode == 0
 
     def _inside(self, script: str) -> list[str]:
-        return ["nsenter", "-m", "-t", str(self._keeper_pid), "sh", "-ec", script, "sh", self._data]
+        return ["nsenter", "-m", "-t", str(self._init_pid), "sh", "-ec", script, "sh", self._data]

@@ -29,22 +29,22 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
         agents.end()
 
 
-def written(folder: Path, **changes: str) -> Path:
+def write_config(directory: Path, **changes: str) -> Path:
     """A configuration on free ports that would do, but for the changes."""
-    (place,) = endpoints(1, isolated=False)
+    (endpoint,) = endpoints(1, isolated=False)
     tables = {
-        "node": f'name = "x"\ndata_dir = "{folder / "data"}"',
-        "gossip": f"port = {place.gossip_port}",
-        "api": f"port = {place.api_port}",
+        "node": f'name = "x"\ndata_dir = "{directory / "data"}"',
+        "gossip": f"port = {endpoint.gossip_port}",
+        "api": f"port = {endpoint.api_port}",
         "runtime": 'kind = "process"',
         **changes,
     }
-    path = folder / "agent.toml"
+    path = directory / "agent.toml"
     path.write_text("".join(f"[{name}]\n{content}\n" for name, content in tables.items()))
     return path
 
 
-def refusal(config: Path) -> str:
+def startup_error(config: Path) -> str:
     """What the agent says when it will not run: one line, exit code 2."""
     done = subprocess.run(
         [sys.executable, "-m", "node.cli", "agent", "--config", str(config)],
@@ -56,19 +56,19 @@ def refusal(config: Path) -> str:
     return line
 
 
-def test_a_second_agent_on_the_same_data_is_kept_out(agents: Agents, tmp_path: Path) -> None:
-    config = written(tmp_path, node=f'name = "x"\ndata_dir = "{agents["n1"].data}"')
-    assert "another agent" in refusal(config)
-    assert agents["n1"].answers()
+def test_second_agent_on_same_data_directory_is_refused(agents: Agents, tmp_path: Path) -> None:
+    config = write_config(tmp_path, node=f'name = "x"\ndata_dir = "{agents["n1"].data}"')
+    assert "another agent" in startup_error(config)
+    assert agents["n1"].is_responding()
 
 
 @pytest.mark.parametrize(("table", "kind"), [("api", "the API"), ("gossip", "gossip")])
-def test_a_taken_port_is_named(table: str, kind: str, tmp_path: Path) -> None:
+def test_port_in_use_is_reported(table: str, kind: str, tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        line = refusal(written(tmp_path, **{table: f"port = {port}"}))
+        line = startup_error(write_config(tmp_path, **{table: f"port = {port}"}))
     assert f"{kind} can't listen on 127.0.0.1:{port}" in line
 
 
@@ -82,11 +82,11 @@ def test_a_taken_port_is_named(table: str, kind: str, tmp_path: Path) -> None:
         ({"node.labels": "\n".join(f'label{n} = "{"v" * 40}"' for n in range(40))}, "labels"),
     ],
 )
-def test_what_is_wrong_is_said_in_one_line(changes: dict[str, str], said: str, tmp_path: Path) -> None:
-    assert said in refusal(written(tmp_path, **changes))
+def test_configuration_error_is_reported_in_one_line(changes: dict[str, str], said: str, tmp_path: Path) -> None:
+    assert said in startup_error(write_config(tmp_path, **changes))
 
 
-def test_a_number_that_jobs_were_named_by_cannot_be_changed(tmp_path: Path) -> None:
+def test_node_number_used_in_job_ids_cannot_change(tmp_path: Path) -> None:
     agents = Agents(tmp_path, 1)
     home = agents["n1"]
     config = home.config.read_text()
@@ -98,29 +98,29 @@ def test_a_number_that_jobs_were_named_by_cannot_be_changed(tmp_path: Path) -> N
         home.wait(job)
         home.kill()
         home.config.write_text(config.replace('name = "n1"', 'name = "n1"\nnumber = 7'))
-        assert "node.number: 7 is not valid; expected 1234" in refusal(home.config)
+        assert "node.number: 7 is not valid; expected 1234" in startup_error(home.config)
     finally:
         agents.end()
 
 
-def test_a_signal_ends_an_agent_that_still_waits_for_its_seeds(tmp_path: Path) -> None:
-    config = written(tmp_path, cluster='seeds = ["127.0.0.1:9"]')
+def test_sigterm_stops_agent_that_waits_for_seeds(tmp_path: Path) -> None:
+    config = write_config(tmp_path, cluster='seeds = ["127.0.0.1:9"]')
     log = tmp_path / "log"
     with log.open("wb") as stderr:
         waiting = subprocess.Popen([sys.executable, "-m", "node.cli", "agent", "--config", str(config)], stderr=stderr)
     try:
         eventually("it waits", lambda: "waiting for a seed" in log.read_text())
-        asked_s = time.monotonic()
+        signalled_s = time.monotonic()
         waiting.send_signal(signal.SIGTERM)
         assert waiting.wait(timeout=10) == 0
-        assert time.monotonic() - asked_s < 3
+        assert time.monotonic() - signalled_s < 3
         assert "Traceback" not in log.read_text()
     finally:
         waiting.kill()
         waiting.wait()
 
 
-OLDER = """
+REMOVE_NEWER_SYSCALLS = """
 import os, signal
 spawn = os.posix_spawn
 def posix_spawn(*arguments, setsid=False, **options):
@@ -134,9 +134,9 @@ for module, name in (os, "pidfd_open"), (os, "memfd_create"), (os, "copy_file_ra
 """
 
 
-def test_tasks_run_and_end_with_a_python_that_was_built_for_older_systems(tmp_path: Path) -> None:
+def test_tasks_run_and_stop_with_python_built_for_older_systems(tmp_path: Path) -> None:
     """As conda's are, and uv's."""
-    (tmp_path / "sitecustomize.py").write_text(OLDER)
+    (tmp_path / "sitecustomize.py").write_text(REMOVE_NEWER_SYSCALLS)
     agents = Agents(tmp_path, 1)
     node = agents["n1"]
     node.environment = {"PYTHONPATH": str(tmp_path)}
@@ -151,14 +151,14 @@ def test_tasks_run_and_end_with_a_python_that_was_built_for_older_systems(tmp_pa
         agents.end()
 
 
-def test_an_agent_comes_back_smaller_with_what_it_holds(agents: Agents) -> None:
+def test_agent_restarted_with_less_capacity_keeps_running_tasks(agents: Agents) -> None:
     node = agents["n1"]
     held = node.submit(argv=["sleep", "60"], cpu_milli=800)
     eventually("it runs", lambda: node.task(held)["state"] == "running")
     node.kill()
     node.config.write_text(node.config.read_text().replace("cpu_milli = 1000", "cpu_milli = 500"))
     node.start()
-    eventually("it is back", node.answers)
+    eventually("it is back", node.is_responding)
     assert node.task(held)["attempt"] == 1
     late = node.submit(argv=["true"], cpu_milli=100)
     assert "cpu" in eventually("a reason", lambda: node.get(f"/v1/jobs/{late}/explain")["summary"])

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import PATIENCE, CommandLine, eventually
-from tests.end_to_end.metrics_extrapolation import alerts_after_an_hour, hour_of, names, scraped
-from tests.end_to_end.monitored_lab import FAULTS, RULES, SMALL, Pace, watched
+from tests.end_to_end.command_line import TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.metrics_extrapolation import alerts_after_an_hour, extrapolate_hour, names, scrape
+from tests.end_to_end.monitored_lab import FAULTS, RULES, SMALL, AlertTiming, monitored_lab
 
 DASHBOARD = Path(__file__).parents[2] / "packaging" / "grafana" / "fofoca.json"
 needs_prometheus = pytest.mark.skipif(shutil.which("promtool") is None, reason="tools/prepare-host installs prometheus")
 
 
 @needs_prometheus
-def test_each_alert_fires_for_its_fault_and_none_while_all_is_well() -> None:
+def test_each_alert_fires_for_its_fault_and_none_when_healthy() -> None:
     names = set(re.findall(r"alert: (\w+)", (RULES / "fofoca.rules.yml").read_text()))
     tested = (RULES / "fofoca.rules.test.yml").read_text()
     assert names
@@ -32,7 +32,7 @@ def test_each_alert_fires_for_its_fault_and_none_while_all_is_well() -> None:
     subprocess.run(["promtool", "check", "config", RULES / "prometheus.yml"], check=True, capture_output=True)
 
 
-def test_alerts_and_dashboard_ask_for_metrics_that_there_are() -> None:
+def test_alerts_and_dashboard_use_existing_metrics() -> None:
     """What NodeCollector yields, and what Prometheus adds."""
     source = "".join(path.read_text() for path in (RULES.parents[1] / "node").rglob("*.py"))
     source += (RULES.parents[1] / "scheduler" / "core" / "counts.py").read_text()
@@ -48,14 +48,14 @@ def test_alerts_and_dashboard_ask_for_metrics_that_there_are() -> None:
 @pytest.mark.lxc
 @pytest.mark.root
 @pytest.mark.slow
-def test_an_hour_of_what_agents_tell_wakes_people_for_services_alone(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_extrapolated_metrics_page_only_for_failed_services(fofoca: CommandLine, tmp_path: Path) -> None:
     """Not for a cluster that is merely full, nor for one user's broken program."""
     fofoca.ok("lab", "up", "--nodes", 2)
     record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
     nodes = {node["name"]: f"{node['loopback']}:{node['api_port']}" for node in record["nodes"]}
 
     def alerts() -> dict[str, str]:
-        return alerts_after_an_hour(hour_of(nodes), tmp_path)
+        return alerts_after_an_hour(extrapolate_hour(nodes), tmp_path)
 
     def waiting() -> bool:
         counts = fofoca.job(full)["counts"]
@@ -77,8 +77,10 @@ def test_an_hour_of_what_agents_tell_wakes_people_for_services_alone(fofoca: Com
         eventually("the cluster is full", waiting)
         time.sleep(3)
         assert alerts() == {}
-        asked = re.findall(r"\bfofoca_[a-z_]+", (RULES / "fofoca.rules.yml").read_text() + DASHBOARD.read_text())
-        assert set(asked) <= names(scraped(nodes))
+        queried_metrics = re.findall(
+            r"\bfofoca_[a-z_]+", (RULES / "fofoca.rules.yml").read_text() + DASHBOARD.read_text()
+        )
+        assert set(queried_metrics) <= names(scrape(nodes))
     finally:
         fofoca("lab", "down")
 
@@ -87,23 +89,23 @@ def test_an_hour_of_what_agents_tell_wakes_people_for_services_alone(fofoca: Com
 @pytest.mark.lxc
 @pytest.mark.root
 @pytest.mark.slow
-def test_a_real_prometheus_tells_what_broke_in_a_lab(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_real_prometheus_alerts_on_lab_faults(fofoca: CommandLine, tmp_path: Path) -> None:
     """All at once, but for the queue: it is stuck while nothing is placed."""
-    with watched(fofoca, tmp_path, Pace(for_s=1, window_s=10, long_s=1)) as lab:
-        began_s = time.monotonic()
+    with monitored_lab(fofoca, tmp_path, AlertTiming(for_s=1, window_s=10, long_s=1)) as lab:
+        started_s = time.monotonic()
 
-        def untold(*names: str) -> set[str]:
+        def unfired_alerts(*names: str) -> set[str]:
             wanted = set[str]().union(*(FAULTS[name].alerts for name in names))
-            return wanted - lab.fired(time.monotonic() - began_s)
+            return wanted - lab.fired(time.monotonic() - started_s)
 
         first, second = ("cut", "queue"), ("hangs", "fails", "crashes", "lost", "full", "thrashes")
-        assert all(untold(name) for name in first + second)
+        assert all(unfired_alerts(name) for name in first + second)
         for name in first:
-            FAULTS[name].make(lab)
-        eventually("the queue is said to be stuck", lambda: not untold("queue"), 60)
+            FAULTS[name].inject(lab)
+        eventually("the queue is said to be stuck", lambda: not unfired_alerts("queue"), 60)
         for name in second:
-            FAULTS[name].make(lab)
-        deadline_s = time.monotonic() + 90 * PATIENCE
-        while missing := untold(*first, *second):
+            FAULTS[name].inject(lab)
+        deadline_s = time.monotonic() + 90 * TIMEOUT_FACTOR
+        while missing := unfired_alerts(*first, *second):
             assert time.monotonic() < deadline_s, missing
             time.sleep(1)

@@ -38,7 +38,7 @@ def add_port(bridge: str) -> None:
     ip("link", "set", f"{bridge}p", "master", bridge)
 
 
-def test_the_gateways_hardware_address_stays_as_containers_come_and_go(name: str) -> None:
+def test_bridge_mac_address_is_stable_as_ports_change(name: str) -> None:
     ensure_bridge(name, "10.213.99.1/24")
     before = hardware_address(name)
     add_port(name)
@@ -47,7 +47,7 @@ def test_the_gateways_hardware_address_stays_as_containers_come_and_go(name: str
     assert hardware_address(name) == before
 
 
-def test_a_bridge_that_somebody_else_made_keeps_the_address_it_has(name: str) -> None:
+def test_existing_bridge_keeps_its_mac_address(name: str) -> None:
     ip("link", "add", name, "type", "bridge")
     before = hardware_address(name)
     ensure_bridge(name, "10.213.99.1/24")
@@ -79,7 +79,7 @@ sh("ip link set lo up; ip link add eth7 type veth peer name far7; ip link set et
 """
 
 
-def on_a_host(lines: str) -> str:
+def run_in_network_namespace(lines: str) -> str:
     """Run this in a network of its own, in which eth7 leads to others."""
     command = ["unshare", "--net", "--mount", sys.executable, "-c", OPEN + lines]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
@@ -87,8 +87,8 @@ def on_a_host(lines: str) -> str:
     return done.stdout
 
 
-def test_a_host_keeps_a_bridge_of_its_own() -> None:
-    said = on_a_host("""
+def test_hosts_own_bridge_is_not_modified() -> None:
+    output = run_in_network_namespace("""
 sh("ip link add br0 type bridge; ip address add 192.0.2.1/24 dev br0; ip link set br0 up")
 LOOK = "ip -o -4 address show br0; cd /sys/class/net/br0; cat address flags mtu"  # not its state, which comes late
 before = sh(LOOK)
@@ -99,7 +99,7 @@ assert sh(LOOK) == before
 sh("ip address delete 192.0.2.1/24 dev br0; ip link set eth7 master br0")  # before its DHCP server has answered
 print(opened(bridge="br0"))
 """)
-    made, *refused = [line for line in said.splitlines() if not line.startswith("br0 ")]
+    made, *refused = [line for line in output.splitlines() if not line.startswith("br0 ")]
     assert made.startswith("fofoca0")
     assert "10.77.0.1/24" in made
     assert refused[0].startswith("runtime.bridge is br0, a bridge that has this host's own address 192.0.2.1/24")
@@ -107,8 +107,8 @@ print(opened(bridge="br0"))
     assert refused[2].startswith("runtime.bridge is br0, a bridge that joins this host's own eth7")
 
 
-def test_a_host_keeps_the_networks_that_it_reaches_already() -> None:
-    said = on_a_host("""
+def test_address_pool_that_overlaps_host_routes_is_refused() -> None:
+    output = run_in_network_namespace("""
 sh("ip address add 10.77.0.9/16 dev eth7")
 print(opened())
 sh("ip address flush dev eth7; ip address add 192.0.2.9/24 dev eth7; ip route add 10.0.0.0/8 via 192.0.2.1")
@@ -116,14 +116,14 @@ print(opened())
 sh("ip link delete fofoca0; ip route add 10.77.0.128/25 via 192.0.2.1 table 52")
 print(opened())
 """)
-    of_the_lan, beside_a_vpn, of_a_vpn = said.splitlines()
+    of_the_lan, beside_a_vpn, of_a_vpn = output.splitlines()
     assert "runtime.address_pool has 10.77.0.0/24 for containers, but this host reaches 10.77.0.0/16" in of_the_lan
     assert beside_a_vpn.startswith("fofoca0")
     assert "this host reaches 10.77.0.128/25 by eth7" in of_a_vpn
 
 
-def test_containers_stay_on_the_bridge_that_they_are_on() -> None:
-    said = on_a_host("""
+def test_bridge_does_not_change_while_containers_use_it() -> None:
+    output = run_in_network_namespace("""
 sh("ip link add br0 type bridge; ip address add 10.77.0.1/24 dev br0; ip link set br0 up")  # of the first release
 print(opened())
 sh("ip link add ff0123456789ab type veth peer name eth0; ip link set ff0123456789ab master br0")
@@ -134,7 +134,7 @@ print(opened())
 sh("ip link delete ff0123456789ab")
 print(opened())
 """)
-    alone, attached, moved, shared, *apart = said.splitlines()
+    alone, attached, moved, shared, *apart = output.splitlines()
     assert alone.split()[0] == attached.split()[0] == shared.split()[0] == "br0"
     assert moved == "containers that run are on bridge br0: let it be runtime.bridge until they have ended"
     assert [line.split()[2:3] for line in sorted(apart)] == [["192.0.2.1/24"], ["10.77.0.1/24"]]

@@ -7,18 +7,18 @@ import shutil
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.census import census
 from tests.end_to_end.command_line import CommandLine
 
-MISSING = [*lxc_obstacles(), *([] if shutil.which("busybox") else ["no busybox"])]
+MISSING = [*lxc_problems(), *([] if shutil.which("busybox") else ["no busybox"])]
 
 
 @pytest.mark.slow
 @pytest.mark.lxc
 @pytest.mark.root
 @pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
-def test_of_thirty_containers_and_their_agents_deaths_a_census_finds_nothing(fofoca: CommandLine) -> None:
+def test_killing_containers_and_agent_leaks_no_resources(fofoca: CommandLine) -> None:
     seed = random.randrange(1 << 32)
     try:
         assert census(fofoca, 30, 30, seed) == [], f"seed {seed}"

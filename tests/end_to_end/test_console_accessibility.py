@@ -6,25 +6,25 @@ import pytest
 
 from tests.end_to_end import axe
 from tests.end_to_end.browser import BROWSER, Browser
-from tests.end_to_end.canned_cluster import LARGE, PreparedCluster
+from tests.end_to_end.canned_cluster import LARGE, CannedCluster
 
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 VIEWS = ("cluster", "cluster?as=table", "cluster/n3", "queue/waiting", "queue/ended", f"jobs/{LARGE}", "jobs/13001")
 VIEWS += ("images", "usage", "cluster?as=promises")
 
 
-def test_no_view_breaks_a_rule_of_wcag(pytestconfig: pytest.Config) -> None:
-    with PreparedCluster(4) as cluster, Browser() as browser:
+def test_no_view_violates_wcag(pytestconfig: pytest.Config) -> None:
+    with CannedCluster(4) as cluster, Browser() as browser:
         browser.open(cluster.url)
         browser.run(axe.script(pytestconfig.cache.mkdir("axe")) + "; 0")
         violations = {}
         for view in VIEWS:
             browser.run(f"location.hash = '#/{view}'")
             browser.until("!!document.querySelector('h1') && document.getElementById('fresh').innerText !== ''")
-            for width, shade in ((1440, "light"), (390, "dark")):
+            for width, color_scheme in ((1440, "light"), (390, "dark")):
                 browser.resize(width, 900)
-                browser.shade(shade)
-                violations[view, width, shade] = axe.violations(browser)
-        assert {where: what for where, what in violations.items() if what} == {}
+                browser.set_color_scheme(color_scheme)
+                violations[view, width, color_scheme] = axe.violations(browser)
+        assert {variant: problems for variant, problems in violations.items() if problems} == {}
         browser.run("document.querySelector('h1').style.color = '#333'")  # on black
         assert any("color-contrast" in each for each in axe.violations(browser)), "axe would not see it"

@@ -12,18 +12,18 @@ import pytest
 
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.browser import BROWSER, Browser
-from tests.end_to_end.canned_cluster import FAILED_TASKS, LARGE, PreparedCluster
+from tests.end_to_end.canned_cluster import FAILED_TASKS, LARGE, CannedCluster
 from tests.end_to_end.command_line import eventually
 
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 MARKUP = "<img src=x onerror=\"document.title='taken over'\"><script>document.title='taken over'</script>"
-PICTURES = os.environ.get("FOFOCA_TEST_PICTURES", "")
+SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
 """A folder for screenshots, for people who want to look."""
 
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    agents = Agents(tmp_path_factory.mktemp("agents"), 2, {"n1": "east", "n2": "west"}, sealed=True)
+    agents = Agents(tmp_path_factory.mktemp("agents"), 2, {"n1": "east", "n2": "west"}, encrypted=True)
     try:
         agents.start()
         yield agents
@@ -38,9 +38,9 @@ def nothing_left(agents: Agents) -> Iterator[None]:
     agents.cancel_all()
 
 
-def picture(browser: Browser, name: str) -> None:
-    if PICTURES:
-        browser.screenshot(Path(PICTURES) / f"{name}.png")
+def save_screenshot(browser: Browser, name: str) -> None:
+    if SCREENSHOT_DIR:
+        browser.screenshot(Path(SCREENSHOT_DIR) / f"{name}.png")
 
 
 def log_in(browser: Browser, agents: Agents, view: str = "") -> None:
@@ -57,7 +57,7 @@ def log_in(browser: Browser, agents: Agents, view: str = "") -> None:
     pytest.fail(f"no log-in came through; the page says: {browser.text()}")
 
 
-def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
+def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
     n1 = agents["n1"]
     writes = "while :; do echo a line of output; echo '" + MARKUP + "'; sleep 0.2; done"
     runs = n1.submit(name="runs", argv=["sh", "-c", writes], cpu_milli=800)
@@ -75,12 +75,12 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
         assert browser.run("document.querySelectorAll('.tile.heat-8').length") == 2
         browser.click("a.tile[data-key=n2]")
         browser.until_text("part=west", ".card")
-        picture(browser, "cluster")
+        save_screenshot(browser, "cluster")
 
         browser.run("location.hash = '#/queue'")
         browser.until_text("cpu", ".why")
         assert "waits" in browser.text("main")
-        picture(browser, "queue")
+        save_screenshot(browser, "queue")
         browser.press("/")
         browser.type("no such job")
         browser.until_text("No matching jobs.")
@@ -88,7 +88,7 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
         browser.run(f"location.hash = '#/jobs/{runs}'")
         browser.until_text("a line of output", "#log")
         browser.until_text("<img src=x onerror=", "#log")
-        picture(browser, "job")
+        save_screenshot(browser, "job")
         browser.run(f"location.hash = '#/jobs/{ended}'")
         browser.until("document.querySelector('tbody')?.innerText.includes('7')")
         browser.until_text("exit code 7", "[aria-label='Last failure']")
@@ -128,7 +128,7 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
             browser.click(f"nav a[href='#/{view}']")
             browser.until(f"document.querySelector('h1')?.innerText.toLowerCase() === '{view}'")
         browser.until_text("total")
-        picture(browser, "usage")
+        save_screenshot(browser, "usage")
         with browser.tab(f"{n1.url}/console/#/cluster"):  # needs no other log-in, and logs out both
             browser.until_text("2 nodes, 2 alive")
             browser.click("[data-act=logOut]")
@@ -140,7 +140,7 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
         browser.run(f"location.hash = '#login={n1.token}'")  # as `fofoca lab console` has it
         browser.until_text("2 nodes, 2 alive")
         assert n1.token not in browser.run("location.href")
-        assert set(browser.complaints) == {  # whenever a tab loads without a token
+        assert set(browser.console_errors) == {  # whenever a tab loads without a token
             f"Failed to load resource: the server responded with a status of 401 () {n1.url}/v1/version"
         }
     for job in (runs, runs_too):
@@ -155,23 +155,30 @@ def test_a_new_tab_logs_in_when_the_other_tab_responds_late(agents: Agents) -> N
         browser.until_text("2 nodes, 2 alive")
 
 
-def test_what_users_wrote_stays_text_and_foreign_script_does_not_run(agents: Agents) -> None:
+def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) -> None:
     """The API refuses a job name with markup, so a page that lies beside the real one answers with some."""
-    lie = {"id": 1001, "name": MARKUP, "home": MARKUP, "owner": MARKUP, "state": MARKUP, "submitted_unix_s": 1.0}
-    job = {**lie, "state": "running", "counts": {"running": 1}, "tasks": [{
+    malicious_job = {
+        "id": 1001,
+        "name": MARKUP,
+        "home": MARKUP,
+        "owner": MARKUP,
+        "state": MARKUP,
+        "submitted_unix_s": 1.0,
+    }
+    job = {**malicious_job, "state": "running", "counts": {"running": 1}, "tasks": [{
         "index": 0, "state": "running", "node": MARKUP, "attempt": 1, "exit_code": None, "reason": MARKUP,
         "addresses": [MARKUP], "ports": [], "result": None}], "last_failure": {"task": 0, "attempt": 1, "node": MARKUP,
         "reason": MARKUP, "unix_s": 1.0, "exit_code": 1, "signal": None, "last_lines": MARKUP}}  # fmt: skip
-    why = {"summary": MARKUP, "reasons": [{"kind": "short", "text": MARKUP}], "tasks": [], "position": None}
-    answers = {
+    explanation = {"summary": MARKUP, "reasons": [{"kind": "short", "text": MARKUP}], "tasks": [], "position": None}
+    responses = {
         "/v1/version": {"user": MARKUP, "role": "admin", "node": MARKUP, "cluster": MARKUP},
-        "/v1/jobs?order=newest&limit=200&state=running": [{**lie, "tasks": {"running": 1, "pending": 1}}],
+        "/v1/jobs?order=newest&limit=200&state=running": [{**malicious_job, "tasks": {"running": 1, "pending": 1}}],
         "/v1/queue": {"leader": MARKUP, "jobs": []},
         "/v1/jobs/1001?first=0&count=100": job,
-        "/v1/jobs/1001/explain": why,
+        "/v1/jobs/1001/explain": explanation,
     }
     script = f"""
-        const answers = {json.dumps(answers)};
+        const answers = {json.dumps(responses)};
         const written = () => new Response({json.dumps(MARKUP)}, {{headers: {{'x-ended': '1'}}}});
         globalThis.fetch = async (path) =>
             Object.hasOwn(answers, path) ? new Response(JSON.stringify(answers[path])) : written();
@@ -180,7 +187,7 @@ def test_what_users_wrote_stays_text_and_foreign_script_does_not_run(agents: Age
         browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
         browser.open(agents["n1"].url + "/console/#/queue/running")
         browser.until_text("<img src=x")
-        picture(browser, "narrow")
+        save_screenshot(browser, "narrow")
         assert browser.run("document.documentElement.scrollWidth <= innerWidth"), "a narrow screen scrolls sideways"
         browser.run("location.hash = '#/jobs/1001'")
         browser.until_text("<img src=x", "#log")
@@ -193,8 +200,8 @@ def test_what_users_wrote_stays_text_and_foreign_script_does_not_run(agents: Age
         assert browser.run(f"try {{ {broken}; 'taken' }} catch {{ 'refused' }}") == "refused"
 
 
-def test_the_first_screen_of_200_nodes_says_what_is_wrong_and_leads_there() -> None:
-    with PreparedCluster(200) as cluster, Browser(width=1440) as browser:
+def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
+    with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
         browser.until_text("6 problems found")
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
@@ -222,31 +229,31 @@ def test_the_first_screen_of_200_nodes_says_what_is_wrong_and_leads_there() -> N
         browser.click(".finding[data-key='job restarting']")
         browser.until_text("crash-loop", "tbody")
         assert browser.run("document.querySelectorAll('tbody tr').length") == 1
-        assert browser.complaints == []
+        assert browser.console_errors == []
 
 
-def test_what_is_promised_and_used_is_shown_of_all_nodes_and_of_each() -> None:
+def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
     cells = "[...document.querySelectorAll('tbody tr')[{}].cells].map(each => each.innerText)"
-    with PreparedCluster(4) as cluster, Browser(width=1440) as browser:
+    with CannedCluster(4) as cluster, Browser(width=1440) as browser:
         browser.open(f"{cluster.url}#/cluster?as=promises&sort=-peak")
         browser.until("document.querySelectorAll('tbody tr').length === 10")
         name, of, *_, permitted, allocatable, waiting = browser.run(cells.format(0))
-        alive = [node for node in cluster.answers.nodes if node["state"] == "alive"]
+        alive = [node for node in cluster.responses.nodes if node["state"] == "alive"]
         has = sum(node["allocatable"]["cpu_milli"] for node in alive) // 1000
-        most = max(node["pressure"]["cpu"] for node in alive)
+        max_pressure = max(node["pressure"]["cpu"] for node in alive)
         assert (name, of, permitted, allocatable) == ("all live nodes", "CPU", f"{has * 3 // 2} (learned)", f"{has}")
-        assert waiting == f"{most:.0%}".replace("%", " %")
-        highest = max(cluster.answers.nodes, key=lambda node: node["peak"]["cpu_milli"])
+        assert waiting == f"{max_pressure:.0%}".replace("%", " %")
+        highest = max(cluster.responses.nodes, key=lambda node: node["peak"]["cpu_milli"])
         assert browser.run(cells.format(2))[0] == highest["name"]
         browser.click("tbody a")
         browser.until_text("learned", "table.amounts")
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
         assert heads == ["used", "peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
-        assert browser.complaints == []
+        assert browser.console_errors == []
 
 
-def test_a_failed_array_shows_first_what_failed_and_what_it_wrote() -> None:
-    with PreparedCluster(4) as cluster, Browser(width=1440) as browser:
+def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
+    with CannedCluster(4) as cluster, Browser(width=1440) as browser:
         browser.open(f"{cluster.url}#/jobs/{LARGE}")
         browser.until_text("FAILED", "#log .colour-1")
         browser.until_text("3 tasks", "caption")
@@ -266,23 +273,23 @@ def test_a_failed_array_shows_first_what_failed_and_what_it_wrote() -> None:
         browser.run("(f => { f.value = 'collecting'; f.dispatchEvent(new Event('input', {bubbles: true})) })"
                     "(document.querySelector('[data-act=wanted]'))")  # fmt: skip
         assert browser.text("#log") == "collecting 17 tests"
-        assert browser.complaints == []
+        assert browser.console_errors == []
 
 
-def test_a_node_that_hangs_is_said_and_so_is_how_old_the_page_is() -> None:
-    with PreparedCluster(4) as cluster, Browser() as browser:
+def test_hanging_node_and_age_of_data_are_shown() -> None:
+    with CannedCluster(4) as cluster, Browser() as browser:
         browser.open(cluster.url)
         browser.until_text("as of ", "#fresh")
-        cluster.answers.silent.set()
+        cluster.responses.silent.set()
         browser.until_text("no response for ", "#fresh")
         browser.until_text("The node is not responding. The data was last updated at ", "#status")
-        cluster.answers.silent.clear()
+        cluster.responses.silent.clear()
         browser.until_text("as of ", "#fresh")
         browser.until("document.getElementById('status').innerText === ''")
 
 
-def test_on_a_telephone_a_job_that_waits_is_a_card_with_its_reason() -> None:
-    with PreparedCluster(200) as cluster, Browser() as browser:
+def test_pending_job_is_shown_as_card_with_reason_on_phone() -> None:
+    with CannedCluster(200) as cluster, Browser() as browser:
         browser.resize(390, 844)
         for view in ("cluster", "cluster?as=table", "queue/waiting", "queue/ended", f"jobs/{LARGE}", "usage"):
             browser.open(f"{cluster.url}#/{view}")

@@ -37,7 +37,7 @@ def spec(image: Path, index: int, line: str, **changes: object) -> ContainerSpec
     return ContainerSpec(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-async def begin(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
+async def start_task(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
     await runtime.reserve(wanted)
     await runtime.prepare(wanted)
     await runtime.start(wanted)
@@ -45,33 +45,33 @@ async def begin(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
 
 async def run(runtime: LxcRuntime, wanted: ContainerSpec) -> tuple[Exit, str]:
     """Return how it ended and all that it wrote."""
-    await begin(runtime, wanted)
+    await start_task(runtime, wanted)
     with trio.fail_after(60):
-        ending = await runtime.wait(wanted.name)
-    said = b"".join(runtime.read_log(wanted.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr"))
+        exit_status = await runtime.wait(wanted.name)
+    output = b"".join(runtime.read_log(wanted.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr"))
     await runtime.remove(wanted.name)
-    return ending, said.decode()
+    return exit_status, output.decode()
 
 
 def containers(runtime: LxcRuntime) -> list[str]:
     return [path.name for path in runtime._root.iterdir() if path.name.startswith(warm_containers.PREFIX)]
 
 
-async def test_each_finds_no_process_and_no_temporary_file_of_the_one_before(
+async def test_task_sees_no_processes_or_temporary_files_of_previous_task(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     line = (
         "ls -A /tmp /dev/shm; ps -o comm >/dev/shm/p; sort /dev/shm/p; "
         "mkdir -p /tmp/a/b; touch /tmp/a/b/c /dev/shm/d /kept; "
     )
-    first, said = await run(lxc_runtime, spec(busybox_image, 0, f"{line} sleep 1000 & exit 7"))
+    first, output = await run(lxc_runtime, spec(busybox_image, 0, f"{line} sleep 1000 & exit 7"))
     second, again = await run(lxc_runtime, spec(busybox_image, 1, f"ls -d /kept; {line} sleep 1000 & exit 8"))
     assert (first.exit_code, second.exit_code) == (7, 8)
-    assert again == f"/kept\n{said}", "the image's own files are as those before left them"
+    assert again == f"/kept\n{output}", "the image's own files are as those before left them"
     assert len(containers(lxc_runtime)) == 1
 
 
-async def test_what_a_task_shared_or_served_is_gone_for_the_next(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_ports_and_ipc_objects_are_gone_for_next_task(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     compiler = shutil.which("gcc") or shutil.which("cc")
     if compiler is None:
         pytest.skip("no C compiler")
@@ -80,34 +80,32 @@ async def test_what_a_task_shared_or_served_is_gone_for_the_next(lxc_runtime: Lx
     kinds = ("port", "shared memory", "semaphores", "queue", "named queue")
     new = "".join(f"{kind}: made\n" for kind in kinds)
     for index, user in enumerate(("0", "0", "1000", "0")):
-        ending, said = await run(lxc_runtime, spec(busybox_image, index, f"traces {user}"))
-        assert (ending.exit_code, said) == (0, new)
-        assert lxc_runtime.runs("kept.1.0.1") == (index < 2), "root there can't remove what is another user's"
+        exit_status, output = await run(lxc_runtime, spec(busybox_image, index, f"traces {user}"))
+        assert (exit_status.exit_code, output) == (0, new)
+        assert lxc_runtime.is_reusable("kept.1.0.1") == (index < 2), "root there can't remove what is another user's"
 
 
-async def test_folders_that_may_not_be_written_are_gone_for_the_next(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_read_only_directories_are_gone_for_next_task(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "ls -A /tmp; mkdir -p /tmp/a/b; echo there >/tmp/a/b/c; chmod 500 /tmp/a/b /tmp/a"
     for index in range(3):
-        ending, said = await run(lxc_runtime, spec(busybox_image, index, line, user=(1000, 1000)))
-        assert (ending.exit_code, said) == (0, "")
+        exit_status, output = await run(lxc_runtime, spec(busybox_image, index, line, user=(1000, 1000)))
+        assert (exit_status.exit_code, output) == (0, "")
     assert len(containers(lxc_runtime)) == 1
 
 
-async def test_each_has_its_own_environment_output_and_confinement(
+async def test_each_task_has_own_environment_output_and_confinement(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     line = (
         "env | sort; id; grep -E 'Cap|Seccomp:|NoNewPrivs' /proc/self/status; ulimit -n; pwd; umask; ls /proc/self/fd"
     )
     env = (("ONE", "a b"), ("TWO", "x\ny"))
-    own = await run(lxc_runtime, spec(busybox_image, 0, line, env=env, reuse=""))
+    dedicated = await run(lxc_runtime, spec(busybox_image, 0, line, env=env, reuse=""))
     for index in (1, 2):
-        assert (await run(lxc_runtime, spec(busybox_image, index, line, env=env)))[1] == own[1]
+        assert (await run(lxc_runtime, spec(busybox_image, index, line, env=env)))[1] == dedicated[1]
 
 
-async def test_limits_signals_and_time_hold_for_one_and_not_for_the_next(
+async def test_limits_signals_and_timeouts_do_not_affect_next_task(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     late, _ = await run(lxc_runtime, spec(busybox_image, 0, "sleep 60", time_limit_s=0.3, stop_grace_s=1.0))
@@ -115,37 +113,37 @@ async def test_limits_signals_and_time_hold_for_one_and_not_for_the_next(
     full, _ = await run(lxc_runtime, spec(busybox_image, 1, "x=a; while :; do x=$x$x; done"))
     assert (full.oom_killed, full.exit_code) == (True, 137)
     stubborn = spec(busybox_image, 2, "trap '' TERM; while :; do sleep 0.1; done")
-    await begin(lxc_runtime, stubborn)
+    await start_task(lxc_runtime, stubborn)
     usage = lxc_runtime.usage()[stubborn.name]
-    of_all_ns = lxc_runtime._cgroups.usage(lxc_runtime._kept.container_of(stubborn.name))[1]
+    of_all_ns = lxc_runtime._cgroups.usage(lxc_runtime._warm.container_of(stubborn.name))[1]
     assert usage.pids > 0
     assert usage.cpu_ns <= of_all_ns - full.cpu_ns - late.cpu_ns
     await lxc_runtime.kill(stubborn.name)
     assert (await lxc_runtime.wait(stubborn.name)).exit_code == 137
-    ending, _ = await run(lxc_runtime, spec(busybox_image, 3, "true"))
-    assert (ending.exit_code, ending.oom_killed) == (0, False)
-    assert ending.memory_peak_bytes < 32 << 20
-    assert ending.cpu_ns < 2e9
+    exit_status, _ = await run(lxc_runtime, spec(busybox_image, 3, "true"))
+    assert (exit_status.exit_code, exit_status.oom_killed) == (0, False)
+    assert exit_status.memory_peak_bytes < 32 << 20
+    assert exit_status.cpu_ns < 2e9
 
 
-async def test_a_task_that_kills_all_it_sees_ends_itself_and_not_the_next(
+async def test_task_that_kills_all_processes_does_not_affect_next_task(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     for index in range(2):
-        ending, _ = await run(lxc_runtime, spec(busybox_image, index, "kill -9 -1; sleep 60"))
-        assert (ending.exit_code, ending.signal, ending.error) == (137, 9, None)
+        exit_status, _ = await run(lxc_runtime, spec(busybox_image, index, "kill -9 -1; sleep 60"))
+        assert (exit_status.exit_code, exit_status.signal, exit_status.error) == (137, 9, None)
     assert (await run(lxc_runtime, spec(busybox_image, 2, "echo here")))[1] == "here\n"
 
 
-async def test_what_tasks_write_over_the_image_takes_no_room_from_others(
+async def test_writes_to_root_do_not_use_up_later_tasks_quota(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = FileMounts(root_bytes=16 << 20)
     for index in range(3):
         line = f"dd if=/dev/zero of=/left{index} bs=1M count=10 2>/dev/null && echo written"
-        _, said = await run(lxc_runtime, spec(busybox_image, index, line, files=files))
-        assert said == "written\n"
-    monkeypatch.setattr(layer_usage, "LEFT_BYTES_MAX", 1 << 20)
+        _, output = await run(lxc_runtime, spec(busybox_image, index, line, files=files))
+        assert output == "written\n"
+    monkeypatch.setattr(layer_usage, "LEFTOVER_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(warm_containers, "IDLE_S", math.inf)
     await run(lxc_runtime, spec(busybox_image, 3, "true"))
     await run(lxc_runtime, spec(busybox_image, 4, "dd if=/dev/zero of=/left bs=1M count=2", reuse="2"))
@@ -155,42 +153,38 @@ async def test_what_tasks_write_over_the_image_takes_no_room_from_others(
     assert "kept.1.3.1" in containers(lxc_runtime)
 
 
-async def test_no_task_follows_in_a_container_whose_supervisor_was_killed(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_container_with_killed_supervisor_is_not_reused(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     frozen = spec(busybox_image, 0, "sleep 60")
-    await begin(lxc_runtime, frozen)
+    await start_task(lxc_runtime, frozen)
     await lxc_runtime.freeze(frozen.name)
     os.kill(lxc_runtime._children[frozen.name].pid, signal.SIGKILL)
     assert (await lxc_runtime.wait(frozen.name)).exit_code is None
     assert (await run(lxc_runtime, spec(busybox_image, 1, "echo here")))[1] == "here\n"
 
 
-async def test_a_working_directory_that_was_made_anew_is_the_next_ones(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_next_task_uses_recreated_working_directory(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "mkdir /srv/here/made && busybox rm -r /srv/here && mkdir /srv/here"
     for index in range(2):
-        ending, said = await run(lxc_runtime, spec(busybox_image, index, f"ls -A; {line}", workdir="/srv/here"))
-        assert (ending.exit_code, said) == (0, "")
-    ending, said = await run(
+        exit_status, output = await run(lxc_runtime, spec(busybox_image, index, f"ls -A; {line}", workdir="/srv/here"))
+        assert (exit_status.exit_code, output) == (0, "")
+    exit_status, output = await run(
         lxc_runtime, spec(busybox_image, 2, "echo there >file; cat /srv/here/file", workdir="/srv/here")
     )
-    assert (ending.exit_code, said) == (0, "there\n")
+    assert (exit_status.exit_code, output) == (0, "there\n")
 
 
-async def test_what_keeps_a_container_counts_for_none_of_a_tasks_processes(
+async def test_container_helper_does_not_count_against_task_pid_limit(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    ending, said = await run(lxc_runtime, spec(busybox_image, 0, "echo here", pids_max=2))
-    assert (ending.exit_code, said) == (0, "here\n"), "its own and the container's first"
+    exit_status, output = await run(lxc_runtime, spec(busybox_image, 0, "echo here", pids_max=2))
+    assert (exit_status.exit_code, output) == (0, "here\n"), "its own and the container's first"
 
 
-async def test_only_equal_tasks_share_a_kept_container_and_idle_ones_are_removed(
+async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     sleeping = spec(busybox_image, 0, "sleep 60")
-    await begin(lxc_runtime, sleeping)
+    await start_task(lxc_runtime, sleeping)
     await run(lxc_runtime, spec(busybox_image, 1, "true"))
     await run(lxc_runtime, spec(busybox_image, 2, "true", memory_bytes=32 << 20))
     await run(lxc_runtime, spec(busybox_image, 3, "true", reuse="2"))
@@ -202,21 +196,21 @@ async def test_only_equal_tasks_share_a_kept_container_and_idle_ones_are_removed
     await lxc_runtime.kill(sleeping.name)
 
 
-async def test_a_command_that_is_not_there_is_told_as_ever(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    ending, _ = await run(lxc_runtime, replace(spec(busybox_image, 0, ""), argv=("nothing",)))
-    assert (ending.exit_code, ending.error) == (127, "the image has no command nothing")
+async def test_missing_command_is_reported_in_reused_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    exit_status, _ = await run(lxc_runtime, replace(spec(busybox_image, 0, ""), argv=("nothing",)))
+    assert (exit_status.exit_code, exit_status.error) == (127, "the image has no command nothing")
 
 
-async def test_what_runs_in_one_outlives_its_agent(
+async def test_task_in_reused_container_survives_agent_restart(
     lxc_runtime: LxcRuntime, busybox_image: Path, program: tuple[str, ...]
 ) -> None:
     running = spec(busybox_image, 0, "trap 'echo done; exit 3' TERM; while :; do sleep 0.1; done")
-    await begin(lxc_runtime, running)
+    await start_task(lxc_runtime, running)
     await run(lxc_runtime, spec(busybox_image, 1, "true"))
-    next_life = LxcRuntime(lxc_runtime._root.parent, program, lxc_runtime._cgroups.root)
-    (container,) = await next_life.recover()
+    restarted_runtime = LxcRuntime(lxc_runtime._root.parent, program, lxc_runtime._cgroups.root)
+    (container,) = await restarted_runtime.recover()
     assert (container.name, container.running) == (running.name, True)
-    assert len(containers(next_life)) == 1, "the idle one is of no use any more"
-    await next_life.stop(running.name, 30)
-    assert (await next_life.wait(running.name)).exit_code == 3
-    assert next_life.read_log(running.name, "stdout", 0, 100).data == b"done\n"
+    assert len(containers(restarted_runtime)) == 1, "the idle one is of no use any more"
+    await restarted_runtime.stop(running.name, 30)
+    assert (await restarted_runtime.wait(running.name)).exit_code == 3
+    assert restarted_runtime.read_log(running.name, "stdout", 0, 100).data == b"done\n"

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.cli.exit_codes import AWAY
+from node.cli.exit_codes import TEMPORARY_FAILURE
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
 pytestmark = [pytest.mark.slow]
@@ -41,15 +41,15 @@ def rootfs(lab: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Pat
     from node.base.host.errors import HostError
     from node.containers.images.busybox import build_busybox_rootfs
 
-    folder = tmp_path_factory.mktemp("image") / "rootfs"
+    directory = tmp_path_factory.mktemp("image") / "rootfs"
     try:
-        build_busybox_rootfs(folder)
+        build_busybox_rootfs(directory)
     except HostError as error:
         if lab["runtime"] == "lxc":
             pytest.skip(str(error))
-        (folder / "bin").mkdir(parents=True)
-        (folder / "bin" / "sh").write_text("not needed by plain processes\n")
-    return folder
+        (directory / "bin").mkdir(parents=True)
+        (directory / "bin" / "sh").write_text("not needed by plain processes\n")
+    return directory
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -74,16 +74,16 @@ def api_of(lab: dict[str, Any], name: str) -> str:
     return next(str(node["api"]) for node in lab["nodes"] if node["name"] == name)
 
 
-def away_from(fofoca: CommandLine, home: str, job_ids: list[int]) -> tuple[int, str]:
+def find_remote_job(fofoca: CommandLine, home: str, job_ids: list[int]) -> tuple[int, str]:
     """A job that runs elsewhere than at its home, and where."""
 
-    def away() -> tuple[int, str] | None:
+    def remote_job() -> tuple[int, str] | None:
         tasks = {job_id: fofoca.task(job_id) for job_id in job_ids}
         if any(task["state"] != "running" for task in tasks.values()):
             return None
         return next(((job_id, task["node"]) for job_id, task in tasks.items() if task["node"] != home), None)
 
-    job_id, node = eventually("jobs run, one of them away from home", away)
+    job_id, node = eventually("jobs run, one of them away from home", remote_job)
     return job_id, node
 
 
@@ -93,7 +93,7 @@ def start_counting(fofoca: CommandLine, home: str, cpu: str) -> int:
     )  # fmt: skip
 
 
-def counted(fofoca: CommandLine, job_id: int) -> int:
+def last_count(fofoca: CommandLine, job_id: int) -> int:
     lines = fofoca("logs", job_id).out.splitlines()
     return int(lines[-1]) if lines and lines[-1].isdigit() else 0
 
@@ -107,7 +107,7 @@ def test_all_nodes_see_each_other(fofoca: CommandLine, lab: dict[str, Any]) -> N
         assert {name: each["state"] for name, each in seen.items()} == dict.fromkeys(("n1", "n2", "n3"), "alive")
 
 
-def test_nodes_say_what_they_have_and_what_is_taken(fofoca: CommandLine) -> None:
+def test_nodes_report_capacity_and_usage(fofoca: CommandLine) -> None:
     for node in fofoca.nodes().values():
         for amounts in ("capacity", "allocatable", "committed", "used"):
             assert set(node[amounts]) == {"cpu_milli", "memory_bytes"}
@@ -117,7 +117,7 @@ def test_nodes_say_what_they_have_and_what_is_taken(fofoca: CommandLine) -> None
         assert node["containers"] == 0
 
 
-def test_a_command_runs_in_a_nodes_network(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_lab_exec_runs_command_in_node_network(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     ran = fofoca("lab", "exec", "n2", "--", "sh", "-c", "cat; echo $FOFOCA_API; exit 3", stdin="from stdin\n")
     inside = "http://10.78.0.2:8642" if lab["isolated"] else api_of(lab, "n2")
     assert (ran.code, ran.out) == (3, f"from stdin\n{inside}\n")
@@ -134,7 +134,7 @@ def test_a_command_runs_in_a_nodes_network(fofoca: CommandLine, lab: dict[str, A
 # --- jobs
 
 
-def test_a_job_runs_and_its_output_comes_back(fofoca: CommandLine) -> None:
+def test_job_runs_and_its_output_is_returned(fofoca: CommandLine) -> None:
     job_id = fofoca.submit("--name", "greeting", *SMALL, "--time", "60s", "--", "sh", "-c", "echo hello; echo oops >&2")
     assert fofoca.ok("wait", job_id, "--timeout", "60s").out == ""
     assert fofoca.ok("logs", job_id).out == "hello\noops\n"
@@ -154,22 +154,22 @@ def test_a_job_runs_and_its_output_comes_back(fofoca: CommandLine) -> None:
     assert {"index", "state", "node", "attempt", "exit_code", "reason"} <= set(task)
 
 
-def test_any_node_takes_a_job_and_any_node_answers_for_it(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_any_node_accepts_and_serves_any_job(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     jobs = {
         name: fofoca.submit("--node-api", api_of(lab, name), *SMALL, "--", "echo", name) for name in ("n1", "n2", "n3")
     }
-    for asked in ("n1", "n2", "n3"):
-        where = ("--node-api", api_of(lab, asked))
-        fofoca.ok("wait", *jobs.values(), "--timeout", "60s", *where)
-        listed = {job["id"]: job["state"] for job in fofoca.ok("jobs", "--json", *where).json}
+    for queried_node in ("n1", "n2", "n3"):
+        api_option = ("--node-api", api_of(lab, queried_node))
+        fofoca.ok("wait", *jobs.values(), "--timeout", "60s", *api_option)
+        listed = {job["id"]: job["state"] for job in fofoca.ok("jobs", "--json", *api_option).json}
         for name, job_id in jobs.items():
             assert listed[job_id] == "succeeded"
-            assert fofoca.ok("logs", job_id, *where).out == f"{name}\n"
-            assert fofoca.ok("job", job_id, "--json", *where).json["home"] == name
-        assert fofoca.ok("explain", jobs["n1"], *where).out
+            assert fofoca.ok("logs", job_id, *api_option).out == f"{name}\n"
+            assert fofoca.ok("job", job_id, "--json", *api_option).json["home"] == name
+        assert fofoca.ok("explain", jobs["n1"], *api_option).out
 
 
-def test_every_task_of_an_array_has_its_own_output(fofoca: CommandLine) -> None:
+def test_each_array_task_has_separate_output(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--array", "0-9", "--", "sh", "-c", "echo task $FOFOCA_TASK_INDEX")
     fofoca.ok("wait", job_id, "--timeout", "60s")
     assert fofoca.ok("logs", job_id, "--task", 3).out == "task 3\n"
@@ -177,7 +177,7 @@ def test_every_task_of_an_array_has_its_own_output(fofoca: CommandLine) -> None:
     assert [task["index"] for task in fofoca.job(job_id)["tasks"]] == list(range(10))
 
 
-def test_exit_codes_come_back_exactly(fofoca: CommandLine) -> None:
+def test_exit_codes_are_reported_exactly(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--array", "0-2", "--", "sh", "-c", "exit $((FOFOCA_TASK_INDEX * 7))")
     ran = fofoca("wait", job_id, "--timeout", "60s")
     assert ran.code == 1
@@ -189,29 +189,29 @@ def test_exit_codes_come_back_exactly(fofoca: CommandLine) -> None:
     ]  # fmt: skip
 
 
-def test_waiting_has_a_time_out(fofoca: CommandLine) -> None:
+def test_wait_times_out(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--", "sleep", "60")
-    began = time.monotonic()
+    started_s = time.monotonic()
     assert fofoca("wait", job_id, "--timeout", "1s").code == 124
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - started_s < 5
     fofoca.ok("cancel", job_id)
 
 
-def test_a_time_limit_ends_a_task(fofoca: CommandLine) -> None:
+def test_time_limit_stops_task(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--time", "1s", "--", "sleep", "60")
     assert fofoca("wait", job_id, "--timeout", "30s").code == 1
     assert "time" in fofoca.task(job_id)["reason"]
 
 
 @pytest.mark.usefixtures("lxc_only")
-def test_a_memory_limit_binds_and_is_named(fofoca: CommandLine) -> None:
+def test_memory_limit_is_enforced_and_reported(fofoca: CommandLine) -> None:
     eat = "x=$(head -c 200000000 /dev/zero | tr '\\0' a); echo ${#x}"
     job_id = fofoca.submit(*SMALL, "--attempts", 1, "--", "sh", "-c", eat)
     assert fofoca("wait", job_id, "--timeout", "60s").code == 1
     assert "memory" in fofoca.task(job_id)["reason"]
 
 
-def test_cancelling_stops_what_runs(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_cancel_stops_running_task(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     job_id = fofoca.submit(*SMALL, "--", "sleep", "61")
     eventually("it runs", lambda: fofoca.task(job_id)["state"] == "running")
     fofoca.ok("cancel", job_id)
@@ -220,12 +220,12 @@ def test_cancelling_stops_what_runs(fofoca: CommandLine, lab: dict[str, Any]) ->
     eventually("nothing is committed", lambda: all(node["containers"] == 0 for node in fofoca.nodes().values()))
 
 
-def test_following_a_log_ends_with_the_job(fofoca: CommandLine) -> None:
+def test_logs_follow_exits_when_job_finishes(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--", "sh", "-c", "for i in 1 2 3; do echo $i; sleep 0.5; done")
     assert fofoca.ok("logs", "-f", job_id, timeout_s=30).out == "1\n2\n3\n"
 
 
-def test_what_fits_nowhere_waits_and_is_explained(fofoca: CommandLine) -> None:
+def test_unschedulable_job_stays_pending_with_reason(fofoca: CommandLine) -> None:
     job_id = fofoca.submit("--cpu", "100m", "--memory", "64G", "--image", "busybox", "--", "true")
     eventually("a reason", lambda: "memory" in fofoca.ok("explain", job_id).out)
     assert "pending" in fofoca.ok("explain", job_id).out
@@ -235,7 +235,7 @@ def test_what_fits_nowhere_waits_and_is_explained(fofoca: CommandLine) -> None:
     assert fofoca("wait", job_id, "--timeout", "10s").code == 1
 
 
-def test_nodes_never_commit_more_than_they_offer(fofoca: CommandLine) -> None:
+def test_nodes_never_commit_more_than_allocatable(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(
         "--cpu", "600m", "--memory", "100M", "--image", "busybox", "--array", "0-11", "--", "sleep", "1.5"
     )
@@ -256,7 +256,7 @@ def owned_by_root(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     return entry
 
 
-def test_a_tar_is_an_image_too_and_the_newest_wins(fofoca: CommandLine, rootfs: Path, tmp_path: Path) -> None:
+def test_tar_archive_imports_with_same_digest_as_directory(fofoca: CommandLine, rootfs: Path, tmp_path: Path) -> None:
     tar = tmp_path / "rootfs.tar.gz"
     with tarfile.open(tar, "w:gz") as archive:
         archive.add(rootfs, arcname=".", filter=owned_by_root)
@@ -270,7 +270,7 @@ def test_a_tar_is_an_image_too_and_the_newest_wins(fofoca: CommandLine, rootfs: 
     assert "from-tar" not in fofoca.ok("image", "ls").out
 
 
-def test_what_was_exported_can_be_imported(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_exported_image_can_be_imported(fofoca: CommandLine, tmp_path: Path) -> None:
     out = tmp_path / "busybox.tar"
     fofoca.ok("image", "export", "busybox", "-o", out)
     fofoca.ok("image", "import", "again", out)
@@ -306,7 +306,7 @@ def test_what_was_exported_can_be_imported(fofoca: CommandLine, tmp_path: Path) 
         (["lab", "up"], "already up"),
     ],
 )
-def test_a_mistake_is_one_clear_line_and_exit_code_2(fofoca: CommandLine, words: list[str], said: str) -> None:
+def test_user_error_prints_one_line_and_exits_with_code_2(fofoca: CommandLine, words: list[str], said: str) -> None:
     ran = fofoca(*words)
     assert ran.code == 2, ran
     assert ran.out == ""
@@ -315,7 +315,7 @@ def test_a_mistake_is_one_clear_line_and_exit_code_2(fofoca: CommandLine, words:
     assert said in ran.err
 
 
-def test_a_wrong_token_opens_nothing(fofoca: CommandLine) -> None:
+def test_invalid_token_is_rejected(fofoca: CommandLine) -> None:
     stranger = CommandLine(fofoca.lab, {"FOFOCA_TOKEN": "fof1.AAAA.BBBB"})
     ran = stranger("jobs")
     assert ran.code == 2
@@ -341,22 +341,22 @@ def test_users_see_only_their_own_jobs(fofoca: CommandLine) -> None:
 # --- what may break
 
 
-def test_containers_run_on_without_their_agent(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_containers_keep_running_without_agent(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     home = api_of(lab, "n1")
     job_ids = [start_counting(fofoca, home, cpu="1500m") for _ in range(2)]
-    steady, node = away_from(fofoca, "n1", job_ids)
+    steady, node = find_remote_job(fofoca, "n1", job_ids)
     short = fofoca.submit(
         "--node-api", home, *SMALL, "--constraint", f"node={node}", "--", "sh", "-c", "sleep 2; exit 7"
     )
     eventually("it runs", lambda: fofoca.task(short)["state"] == "running")
-    before = eventually("it counts", lambda: counted(fofoca, steady))
+    before = eventually("it counts", lambda: last_count(fofoca, steady))
     fofoca.ok("lab", "kill", node)
     time.sleep(3)
     fofoca.ok("lab", "start", node)
     assert fofoca("wait", short, "--timeout", "60s").code == 1
     task = fofoca.task(short)
     assert (task["state"], task["exit_code"], task["attempt"], task["node"]) == ("failed", 7, 1, node)
-    after = eventually("it counts on", lambda: (count := counted(fofoca, steady)) > before + 12 and count)
+    after = eventually("it counts on", lambda: (count := last_count(fofoca, steady)) > before + 12 and count)
     lines = fofoca.ok("logs", steady).out.splitlines()
     assert [int(line) for line in lines] == list(range(1, len(lines) + 1)), "not one line is lost or doubled"
     assert after <= len(lines)
@@ -364,7 +364,7 @@ def test_containers_run_on_without_their_agent(fofoca: CommandLine, lab: dict[st
     fofoca.ok("cancel", *job_ids)
 
 
-def test_an_acknowledged_job_survives_its_homes_kill(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_acknowledged_job_survives_kill_of_home_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     job_id = fofoca.submit("--node-api", api_of(lab, "n2"), *SMALL, "--", "sh", "-c", "sleep 1; echo done")
     fofoca.ok("lab", "kill", "n2")
     waiting = fofoca.start("wait", job_id, "--timeout", "60s")
@@ -378,12 +378,12 @@ def test_an_acknowledged_job_survives_its_homes_kill(fofoca: CommandLine, lab: d
     assert fofoca.task(job_id)["exit_code"] == 0
 
 
-def test_a_home_that_does_not_answer_is_named(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_error_names_unreachable_home_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     job_id = fofoca.submit("--node-api", api_of(lab, "n3"), *SMALL, "--", "true")
     fofoca.ok("wait", job_id, "--timeout", "60s")
     fofoca.ok("lab", "kill", "n3")
     ran = fofoca("job", job_id, "--node-api", api_of(lab, "n1"))
-    assert ran.code == AWAY
+    assert ran.code == TEMPORARY_FAILURE
     assert "n3" in ran.err
     listed = fofoca.ok("jobs", "--node-api", api_of(lab, "n1"))
     assert "n3" in listed.err
@@ -391,17 +391,17 @@ def test_a_home_that_does_not_answer_is_named(fofoca: CommandLine, lab: dict[str
     eventually("n3 answers", lambda: fofoca("job", job_id, "--node-api", api_of(lab, "n1")).code == 0)
 
 
-def test_a_lost_nodes_tasks_come_up_elsewhere_once(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_tasks_of_failed_node_restart_elsewhere_once(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     eventually("all are back", lambda: all(node["state"] == "alive" for node in fofoca.nodes().values()))
     home = api_of(lab, "n1")
     job_ids = [start_counting(fofoca, home, cpu="900m") for _ in range(3)]
-    moved, node = away_from(fofoca, "n1", job_ids)
+    moved, node = find_remote_job(fofoca, "n1", job_ids)
     fofoca.ok("lab", "kill", node, "--host")
     task = eventually(
         "it runs elsewhere", lambda: (now := fofoca.task(moved))["state"] == "running" and now["node"] != node and now
     )
     assert task["attempt"] > 1
-    eventually("it counts", lambda: counted(fofoca, moved))
+    eventually("it counts", lambda: last_count(fofoca, moved))
     fofoca.ok("lab", "start", node)
     eventually("the node is back", lambda: fofoca.nodes()[node]["state"] == "alive")
     eventually("it holds nothing", lambda: fofoca.nodes()[node]["containers"] == 0)
@@ -410,9 +410,7 @@ def test_a_lost_nodes_tasks_come_up_elsewhere_once(fofoca: CommandLine, lab: dic
     fofoca.ok("cancel", *job_ids)
 
 
-def test_when_all_hosts_went_down_and_one_stays_away_its_tasks_start_elsewhere(
-    fofoca: CommandLine, lab: dict[str, Any]
-) -> None:
+def test_tasks_of_host_missing_after_full_outage_restart_elsewhere(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     eventually("all are back", lambda: all(node["state"] == "alive" for node in fofoca.nodes().values()))
     home = api_of(lab, "n1")
     of_n3 = fofoca.submit("--node-api", api_of(lab, "n3"), *SMALL, "--", "true")
@@ -426,7 +424,7 @@ def test_when_all_hosts_went_down_and_one_stays_away_its_tasks_start_elsewhere(
         fofoca.ok("lab", "start", name)
     eventually("n1 answers", lambda: fofoca("nodes", "--node-api", home).code == 0)
     ran = fofoca("job", of_n3, "--node-api", home)
-    assert ran.code == AWAY
+    assert ran.code == TEMPORARY_FAILURE
     assert "n3" in ran.err, "its home is away, and not unknown"
     eventually("it runs on n2", lambda: (now := fofoca.task(moved))["state"] == "running" and now["node"] == "n2")
     fofoca.ok("lab", "start", "n3")
@@ -435,11 +433,11 @@ def test_when_all_hosts_went_down_and_one_stays_away_its_tasks_start_elsewhere(
 
 
 @pytest.mark.usefixtures("isolated_only")
-def test_an_outdated_attempt_is_stopped_when_a_partition_heals(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_outdated_attempt_is_stopped_when_partition_heals(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     eventually("all are back", lambda: all(node["state"] == "alive" for node in fofoca.nodes().values()))
     home = api_of(lab, "n1")
     job_ids = [start_counting(fofoca, home, cpu="900m") for _ in range(3)]
-    moved, node = away_from(fofoca, "n1", job_ids)
+    moved, node = find_remote_job(fofoca, "n1", job_ids)
     old = eventually("its processes", lambda: processes_of(fofoca, node))
     fofoca.ok("lab", "cut", node)
     task = eventually(

@@ -18,7 +18,7 @@ from tests.upgrade import released
 
 ROOT = released.REPOSITORY
 NEEDED = ("dpkg-deb", "lxc-start", "busybox")
-BY_HAND = """
+START_AGENT_MANUALLY = """
 mkdir -p /tmp/own
 cat >/tmp/own/agent.toml <<END
 [node]
@@ -52,7 +52,7 @@ pytestmark = [
 class Packages(NamedTuple):
     """Versions, each a file in a folder. `former`: with the scripts that were released."""
 
-    folder: Path
+    directory: Path
     former: str
     present: str
     newer: str
@@ -62,11 +62,11 @@ def version_of(tree: Path) -> str:
     return re.search("(?m)^Version: (.*)", (tree / "DEBIAN" / "control").read_text())[1]
 
 
-def repacked(tree: Path, version: str, folder: Path) -> str:
+def repack(tree: Path, version: str, directory: Path) -> str:
     """Pack what is unpacked in a folder, under another version."""
     control = tree / "DEBIAN" / "control"
     control.write_text(re.sub("(?m)^Version: .*", f"Version: {version}", control.read_text()))
-    path = folder / f"{version}.deb"  # not compressed: that takes longer than all else
+    path = directory / f"{version}.deb"  # not compressed: that takes longer than all else
     subprocess.run(["dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, path], check=True, capture_output=True)
     return version
 
@@ -87,33 +87,33 @@ def with_released_scripts(tree: Path) -> None:
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What the package holds."""
-    folder = tmp_path_factory.mktemp("package")
-    done = subprocess.run([ROOT / "tools" / "make-deb", folder], capture_output=True, text=True, check=False)
+    directory = tmp_path_factory.mktemp("package")
+    done = subprocess.run([ROOT / "tools" / "make-deb", directory], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    (package,) = folder.glob("fofoca_*.deb")
-    subprocess.run(["dpkg-deb", "--raw-extract", package, folder / "tree"], check=True)
-    return folder / "tree"
+    (package,) = directory.glob("fofoca_*.deb")
+    subprocess.run(["dpkg-deb", "--raw-extract", package, directory / "tree"], check=True)
+    return directory / "tree"
 
 
 @pytest.fixture(scope="module")
 def packages(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> Packages:
-    folder, version = tmp_path_factory.mktemp("packages"), version_of(tree)
-    newer = repacked(tree, f"{version}.1", folder)
-    present = repacked(tree, version, folder)
+    directory, version = tmp_path_factory.mktemp("packages"), version_of(tree)
+    newer = repack(tree, f"{version}.1", directory)
+    present = repack(tree, version, directory)
     with_released_scripts(tree)
-    return Packages(folder, repacked(tree, "0.1.0", folder), present, newer)
+    return Packages(directory, repack(tree, "0.1.0", directory), present, newer)
 
 
 @pytest.fixture(scope="module")
 def host(packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedCopy]:
-    folder = tmp_path_factory.mktemp("host")
-    host = BootedCopy(folder, f"fofoca-package-{os.getpid()}", packages.folder)
+    directory = tmp_path_factory.mktemp("host")
+    host = BootedCopy(directory, f"fofoca-package-{os.getpid()}", packages.directory)
     try:
         host.boot()
         yield host
     finally:
-        host.end()
-        shutil.rmtree(folder)
+        host.kill()
+        shutil.rmtree(directory)
 
 
 def install(host: BootedCopy, version: str, *options: str) -> str:
@@ -123,15 +123,15 @@ def install(host: BootedCopy, version: str, *options: str) -> str:
 
 def upgrade(host: BootedCopy, packages: Packages) -> str:
     """Up or down, which scripts don't tell apart."""
-    there = host("dpkg-query --show --showformat '${Version}' fofoca").text
-    return install(host, packages.present if there == packages.newer else packages.newer)
+    installed_version = host("dpkg-query --show --showformat '${Version}' fofoca").text
+    return install(host, packages.present if installed_version == packages.newer else packages.newer)
 
 
 def state(host: BootedCopy) -> str:
     return " ".join(host("systemctl is-enabled fofoca; systemctl is-active fofoca").text.split())
 
 
-def test_an_etcd_that_was_there_goes_on_as_it_was(host: BootedCopy, packages: Packages) -> None:
+def test_install_leaves_existing_etcd_service_unchanged(host: BootedCopy, packages: Packages) -> None:
     """A marker from an interrupted earlier installation must not disable it either."""
     host.ok("systemctl enable --now --quiet etcd; touch /run/fofoca.etcd-came-along")
     before = host(ETCD_STATE).text
@@ -169,7 +169,7 @@ def test_only_an_etcd_service_that_the_installation_introduced_is_disabled(
 
 def test_prepare_host_leaves_an_operators_etcd_enabled(host: BootedCopy, packages: Packages) -> None:
     """The operator's etcd is not on the PATH, so the script installs Debian's. The copy has no network for apt-get."""
-    shutil.copy(ROOT / "tools" / "prepare-host", packages.folder)
+    shutil.copy(ROOT / "tools" / "prepare-host", packages.directory)
     host.ok(f"rm -f /usr/bin/etcd; mkdir -p /tmp/bin; ln -sf /bin/true /tmp/bin/apt-get; {OPERATORS_ETCD}")
     assert "etcd-server" in host.ok("PATH=/tmp/bin:$PATH /mnt/prepare-host")
     assert host(ETCD_STATE).text.split() == ["enabled", "active"]
@@ -184,12 +184,12 @@ def node(host: BootedCopy, packages: Packages) -> BootedCopy:
     return host
 
 
-def test_make_deb_runs_what_is_tried_here() -> None:
-    said = subprocess.run(["make", "-C", ROOT, "--dry-run", "deb"], capture_output=True, text=True, check=True)
-    assert "tools/make-deb" in said.stdout.splitlines()
+def test_make_deb_runs_the_tested_script() -> None:
+    output = subprocess.run(["make", "-C", ROOT, "--dry-run", "deb"], capture_output=True, text=True, check=True)
+    assert "tools/make-deb" in output.stdout.splitlines()
 
 
-def test_the_packages_pages_lead_to_each_other(tree: Path) -> None:
+def test_packaged_documentation_has_no_broken_links(tree: Path) -> None:
     pages = tree / "usr/share/doc/fofoca"
     links = [
         page.parent / target
@@ -200,18 +200,18 @@ def test_the_packages_pages_lead_to_each_other(tree: Path) -> None:
     assert [str(link) for link in links if not link.exists()] == []
 
 
-def test_an_installed_package_runs_a_job_and_is_older_than_the_next(host: BootedCopy, packages: Packages) -> None:
+def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packages: Packages) -> None:
     host.ok(f"apt-get install --yes --no-install-recommends /mnt/{packages.present}.deb")
     assert state(host) == "enabled active"
     assert packages.present.startswith(version())
     assert host.ok("fofoca version") == f"fofoca {packages.present}\n"
-    warning, said = host.ok("fofoca run --image busybox -- echo hello").split("\n", 1)
+    warning, output = host.ok("fofoca run --image busybox -- echo hello").split("\n", 1)
     assert warning.startswith("fofoca: warning: the image busybox is ignored:"), "this host allows no containers"
-    assert said == "hello\n"
+    assert output == "hello\n"
     assert "1 upgraded" in host.ok(f"apt-get install --dry-run /mnt/{packages.newer}.deb")
 
 
-def test_an_upgrade_disturbs_neither_tasks_nor_what_was_written_by_hand(node: BootedCopy, packages: Packages) -> None:
+def test_upgrade_preserves_tasks_and_manual_configuration(node: BootedCopy, packages: Packages) -> None:
     node.ok("echo '# by hand' >>/etc/fofoca/agent.toml")
     job = node.ok("fofoca submit --image busybox -- sleep 1000 2>/dev/null").strip()
     node.ok("until pgrep -f '[s]leep 1000' >/tmp/task; do sleep 0.1; done")
@@ -221,7 +221,7 @@ def test_an_upgrade_disturbs_neither_tasks_nor_what_was_written_by_hand(node: Bo
     node.ok(f"fofoca cancel {job}")
 
 
-def test_an_upgrade_leaves_an_agent_off_or_disabled_as_it_was(node: BootedCopy, packages: Packages) -> None:
+def test_upgrade_leaves_agent_stopped_or_disabled(node: BootedCopy, packages: Packages) -> None:
     node.ok("systemctl disable fofoca")
     upgrade(node, packages)
     assert state(node) == "disabled active"
@@ -230,7 +230,7 @@ def test_an_upgrade_leaves_an_agent_off_or_disabled_as_it_was(node: BootedCopy, 
     assert state(node) == "enabled inactive"
 
 
-def test_a_host_that_went_back_to_the_released_package_is_left_as_it_was(node: BootedCopy, packages: Packages) -> None:
+def test_upgrade_from_released_package_preserves_service_state_and_config(node: BootedCopy, packages: Packages) -> None:
     """That one enabled its agent whenever it was installed, and dpkg looked after its configuration."""
     install(node, packages.former, "--force-confold")
     node.ok("systemctl disable --now fofoca; echo '# by hand' >>/etc/fofoca/agent.toml")
@@ -238,8 +238,8 @@ def test_a_host_that_went_back_to_the_released_package_is_left_as_it_was(node: B
     assert (state(node), node.ok("tail -n 1 /etc/fofoca/agent.toml")) == ("disabled inactive", "# by hand\n")
 
 
-def test_a_removal_names_the_agents_that_systemd_did_not_start(node: BootedCopy, packages: Packages) -> None:
-    node.ok(BY_HAND)
+def test_removal_lists_agents_not_started_by_systemd(node: BootedCopy, packages: Packages) -> None:
+    node.ok(START_AGENT_MANUALLY)
     assert "still run the former version" in upgrade(node, packages)
     refused = node("dpkg --remove fofoca")
     assert refused.code != 0
@@ -249,7 +249,7 @@ def test_a_removal_names_the_agents_that_systemd_did_not_start(node: BootedCopy,
     node.ok("kill $(cat /tmp/own/pid); while kill -0 $(cat /tmp/own/pid); do sleep 0.1; done")
 
 
-def test_a_removal_that_cannot_know_what_to_end_disturbs_nothing(node: BootedCopy) -> None:
+def test_removal_with_invalid_configuration_changes_nothing(node: BootedCopy) -> None:
     node.ok("cp /etc/fofoca/agent.toml /tmp/sound; echo 'unknown = 3' >>/etc/fofoca/agent.toml")
     refused = node("dpkg --remove fofoca")
     node.ok("cp /tmp/sound /etc/fofoca/agent.toml")
@@ -272,12 +272,12 @@ def test_removal_succeeds_without_a_working_python(node: BootedCopy) -> None:
     node.ok("test -s /etc/fofoca/cluster.key && test -s /var/lib/fofoca/ledger.db")
 
 
-def test_a_removal_ends_containers_and_a_purge_takes_nothing_in_use(node: BootedCopy) -> None:
+def test_removal_stops_containers_and_purge_spares_data_in_use(node: BootedCopy) -> None:
     node.ok("fofoca submit --image busybox -- sleep 4321; until pgrep -f '[s]leep 4321'; do sleep 0.1; done")
     node.ok("dpkg --remove fofoca")
     assert node("pgrep -f '[s]leep 4321'").text == ""
-    kept = "test -s /etc/fofoca/cluster.key && test -s /var/lib/fofoca/ledger.db"
-    refused = node(f"{kept} && flock /var/lib/fofoca/ledger.db.lock dpkg --purge fofoca")
+    data_exists = "test -s /etc/fofoca/cluster.key && test -s /var/lib/fofoca/ledger.db"
+    refused = node(f"{data_exists} && flock /var/lib/fofoca/ledger.db.lock dpkg --purge fofoca")
     assert (refused.code, "uses /var/lib/fofoca" in refused.text) == (1, True), refused.text
-    node.ok(f"{kept} && dpkg --purge fofoca")
+    node.ok(f"{data_exists} && dpkg --purge fofoca")
     assert node("find /etc /run /var/lib /usr/lib -name '*fofoca*' -not -path '/var/lib/fofoca-lab*'").text == ""

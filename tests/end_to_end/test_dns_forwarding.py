@@ -13,12 +13,12 @@ import trio
 from node.containers.network.dns import forwarder as dns_forwarder
 from node.containers.network.dns import messages, server
 from node.containers.network.dns.names import Requester, TaskAddresses
-from node.containers.network.dns.server import AT_ONCE_MAX, STREAMS_MAX, Resolver
+from node.containers.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
 from node.containers.network.dns.service_names import ServiceNames
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="port 53 is root's")]
-OURS, UPSTREAM, SILENT = "127.53.0.1", "127.53.0.2", "127.53.0.3"
-ASKER = "127.0.0.1"
+RESOLVER, UPSTREAM, SILENT = "127.53.0.1", "127.53.0.2", "127.53.0.3"
+CLIENT = "127.0.0.1"
 NO_SERVICES = ServiceNames("n1", lambda _: [], str)
 ANN = TaskAddresses(owner="ann", job=7001, index=0, addresses=("10.77.1.5",))
 
@@ -41,92 +41,92 @@ async def serve_upstream(nursery: trio.Nursery) -> None:
 
     async def by_stream(stream: trio.SocketStream) -> None:
         message = await stream.receive_some(4096)
-        answer = message[2:] + b"tcp" + bytes(2000)
-        await stream.send_all(len(answer).to_bytes(2, "big") + answer)
+        response = message[2:] + b"tcp" + bytes(2000)
+        await stream.send_all(len(response).to_bytes(2, "big") + response)
 
     nursery.start_soon(by_datagram)
     nursery.start_soon(trio.serve_listeners, by_stream, await trio.open_tcp_listeners(53, host=UPSTREAM))
 
 
-async def ask_datagram(message: bytes) -> bytes:
-    with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        await asking.sendto(message, (OURS, 53))
-        return await asking.recv(4096)
+async def query_udp(message: bytes) -> bytes:
+    with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        await client.sendto(message, (RESOLVER, 53))
+        return await client.recv(4096)
 
 
-async def ask_stream(message: bytes) -> bytes:
-    async with await trio.open_tcp_stream(OURS, 53) as stream:
+async def query_tcp(message: bytes) -> bytes:
+    async with await trio.open_tcp_stream(RESOLVER, 53) as stream:
         for byte in len(message).to_bytes(2, "big") + message:  # it may arrive in any pieces
             await stream.send_all(bytes([byte]))
         await stream.send_eof()
-        answer = b""
-        while piece := await stream.receive_some(4096):
-            answer += piece
-    assert int.from_bytes(answer[:2], "big") == len(answer) - 2
-    return answer[2:]
+        response = b""
+        while chunk := await stream.receive_some(4096):
+            response += chunk
+    assert int.from_bytes(response[:2], "big") == len(response) - 2
+    return response[2:]
 
 
-async def test_other_names_are_forwarded_and_tcp_serves_too() -> None:
+async def test_other_names_are_forwarded_over_udp_and_tcp() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
-            resolver = Resolver({ASKER: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES)
-            await resolver.listen([OURS], nursery)
-            question = query("example.org")
-            assert await ask_datagram(question) == question + b"udp"
-            assert (await ask_stream(question)).startswith(question + b"tcp")
-            own = query("task-0.job-7001.fofoca")
-            for answer in (await ask_datagram(own), await ask_stream(own)):
-                assert answer.endswith(socket.inet_aton("10.77.1.5"))
+            resolver = Resolver({CLIENT: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES)
+            await resolver.listen([RESOLVER], nursery)
+            external_query = query("example.org")
+            assert await query_udp(external_query) == external_query + b"udp"
+            assert (await query_tcp(external_query)).startswith(external_query + b"tcp")
+            task_query = query("task-0.job-7001.fofoca")
+            for response in (await query_udp(task_query), await query_tcp(task_query)):
+                assert response.endswith(socket.inet_aton("10.77.1.5"))
             nursery.cancel_scope.cancel()
 
 
-async def test_a_server_that_is_silent_is_passed_over() -> None:
+async def test_unresponsive_upstream_server_is_skipped() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
             resolver = Resolver(
-                {ASKER: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [SILENT, UPSTREAM], NO_SERVICES
+                {CLIENT: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [SILENT, UPSTREAM], NO_SERVICES
             )
-            await resolver.listen([OURS], nursery)
-            question = query("example.org", 7)
-            assert await ask_datagram(question) == question + b"udp"
+            await resolver.listen([RESOLVER], nursery)
+            external_query = query("example.org", 7)
+            assert await query_udp(external_query) == external_query + b"udp"
             nursery.cancel_scope.cancel()
 
 
-async def test_who_is_no_container_gets_no_answer() -> None:
+async def test_query_from_non_container_gets_no_response() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            await Resolver(lambda _: None, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES).listen([OURS], nursery)
+            await Resolver(lambda _: None, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES).listen([RESOLVER], nursery)
             with pytest.raises(trio.TooSlowError), trio.fail_after(0.5):
-                await ask_datagram(query("example.org"))
+                await query_udp(query("example.org"))
             nursery.cancel_scope.cancel()
 
 
-async def test_a_flood_of_one_owners_questions_and_connections_leaves_the_others_their_names(
+async def test_flood_from_one_owner_does_not_block_dns_for_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(server, "STREAM_TIMEOUT_S", 2.0)
     crowd = [f"127.53.1.{number}" for number in range(1, 13)]
-    askers = {ASKER: Requester("ann", 7001), **{each: Requester("bob", 8001) for each in crowd}}
+    requesters = {CLIENT: Requester("ann", 7001), **{each: Requester("bob", 8001) for each in crowd}}
     with trio.fail_after(40):
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
-            resolver = Resolver(askers.get, lambda _: [ANN], lambda: [SILENT, SILENT, UPSTREAM], NO_SERVICES)
-            await resolver.listen([OURS], nursery)
+            resolver = Resolver(requesters.get, lambda _: [ANN], lambda: [SILENT, SILENT, UPSTREAM], NO_SERVICES)
+            await resolver.listen([RESOLVER], nursery)
             before = len(os.listdir("/proc/self/fd"))
             idle = [await connected_from(each) for each in crowd for _ in range(60)]
             for each in crowd:
-                with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-                    await asking.bind((each, 0))
+                with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+                    await client.bind((each, 0))
                     for number in range(80):
-                        await asking.sendto(query("example.org", number), (OURS, 53))
+                        await client.sendto(query("example.org", number), (RESOLVER, 53))
             await trio.sleep(0.2)
             served = len(os.listdir("/proc/self/fd")) - before - len(idle)
-            assert served <= STREAMS_MAX + AT_ONCE_MAX, "each question that is passed on has a socket"
-            own = query("task-0.job-7001.fofoca")
-            for answer in (await ask_datagram(own), await ask_stream(own)):
-                assert answer.endswith(socket.inet_aton("10.77.1.5"))
+            assert served <= STREAMS_MAX + QUERIES_MAX, "each question that is passed on has a socket"
+            task_query = query("task-0.job-7001.fofoca")
+            for response in (await query_udp(task_query), await query_tcp(task_query)):
+                assert response.endswith(socket.inet_aton("10.77.1.5"))
             for each in idle:
                 assert await each.recv(1) == b"", "who says nothing is not waited for"
                 each.close()
@@ -134,10 +134,10 @@ async def test_a_flood_of_one_owners_questions_and_connections_leaves_the_others
 
 
 async def connected_from(address: str) -> trio.socket.SocketType:
-    asking = trio.socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    await asking.bind((address, 0))
-    await asking.connect((OURS, 53))
-    return asking
+    client = trio.socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    await client.bind((address, 0))
+    await client.connect((RESOLVER, 53))
+    return client
 
 
 GETADDRINFO = "import socket, sys; print(len(socket.getaddrinfo(sys.argv[1], 80, type=socket.SOCK_STREAM)))"
@@ -145,8 +145,8 @@ GETADDRINFO = "import socket, sys; print(len(socket.getaddrinfo(sys.argv[1], 80,
 
 async def test_glibc_resolves_a_name_whose_response_needs_tcp(tmp_path: Path, nursery: trio.Nursery) -> None:
     tasks = [TaskAddresses("ann", 7001, index, (f"10.77.1.{index}", f"fd77::{index}")) for index in range(1, 41)]
-    await Resolver({ASKER: Requester("ann", 7001)}.get, lambda _: tasks, list, NO_SERVICES).listen([OURS], nursery)
-    (tmp_path / "resolv.conf").write_text(f"nameserver {OURS}\n")
+    await Resolver({CLIENT: Requester("ann", 7001)}.get, lambda _: tasks, list, NO_SERVICES).listen([RESOLVER], nursery)
+    (tmp_path / "resolv.conf").write_text(f"nameserver {RESOLVER}\n")
     script = 'mount --bind "$1" /etc/resolv.conf && exec "$2" -c "$3" job-7001.fofoca.'
     command = ["unshare", "--mount", "sh", "-c", script, "sh", tmp_path / "resolv.conf", sys.executable, GETADDRINFO]
     assert (await trio.run_process(command, capture_stdout=True)).stdout == b"80\n"
@@ -154,10 +154,10 @@ async def test_glibc_resolves_a_name_whose_response_needs_tcp(tmp_path: Path, nu
 
 @pytest.mark.parametrize("code", [messages.REFUSED, messages.SERVER_FAILED, messages.NO_NAME])
 async def test_next_server_is_tried_after_an_error_but_not_after_nxdomain(code: int, nursery: trio.Nursery) -> None:
-    question = query("example.org")
-    parsed = messages.parse(question)
+    external_query = query("example.org")
+    parsed = messages.parse(external_query)
     assert parsed is not None
-    error = messages.answer(parsed, code)
+    error = messages.build_response(parsed, code)
     first = trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     await first.bind((SILENT, 53))
 
@@ -169,6 +169,6 @@ async def test_next_server_is_tried_after_an_error_but_not_after_nxdomain(code: 
     nursery.start_soon(respond_with_error)
     await serve_upstream(nursery)
     forwarder = dns_forwarder.Forwarder()
-    assert await forwarder.forward([SILENT], question, tcp=False) == error
-    expected = error if code == messages.NO_NAME else question + b"udp"
-    assert await forwarder.forward([SILENT, UPSTREAM], question, tcp=False) == expected
+    assert await forwarder.forward([SILENT], external_query, tcp=False) == error
+    expected = error if code == messages.NO_NAME else external_query + b"udp"
+    assert await forwarder.forward([SILENT, UPSTREAM], external_query, tcp=False) == expected

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.lab import state
 from tests.end_to_end.command_line import CommandLine
-from tests.end_to_end.docker.conformance import ANSWERS, ask
+from tests.end_to_end.docker.conformance import ANSWERS, run_cases
 from tests.end_to_end.docker.images import MISSING
 from tests.end_to_end.docker.lab import LabEngine
-from tests.references import kept, rows_of
+from tests.references import read_reference, rows_of
 
-pytestmark = [pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())), pytest.mark.slow]
+pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
 DOCS = Path(__file__).parents[2] / "docs" / "images.md"
-DIFFERS = {
+KNOWN_DIFFERENCES = {
     "programs that gain rights, such as `sudo`": ["plain: grep NoNewPrivs: /proc/self/status"],
     "raw sockets and device files": [
         "plain: grep CapEff: /proc/self/status",
@@ -59,24 +59,24 @@ def engine(fofoca: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     lab = state.load()
     assert lab is not None
     engine = LabEngine(fofoca, lab)
-    engine.take_images(tmp_path)
+    engine.import_images(tmp_path)
     yield engine
     fofoca("lab", "down")
 
 
-def test_programs_see_what_they_see_in_docker(engine: LabEngine, tmp_path: Path) -> None:
-    answers, said = ask(engine, tmp_path / "asked"), kept(ANSWERS)
+def test_container_environment_matches_docker_reference(engine: LabEngine, tmp_path: Path) -> None:
+    answers, reference = run_cases(engine, tmp_path / "asked"), read_reference(ANSWERS)
     # Newer releases of systemd want core dumps, which no task has unless it asks.
     answers["systemd"] = re.sub("Failed to set RLIMIT_CORE: .*\n", "", answers["systemd"])
     # The image has this host's systemd, and Debian 13's resets its terminal first.
     answers["systemd"] = answers["systemd"].removeprefix("\x1b[!p\x1b]104\x07\x1b[?7h")
-    other = {question for questions in DIFFERS.values() for question in questions}
-    assert set(answers) == set(said)
-    differing = {each for each in said if answers[each] != said[each]}
-    assert {each: (answers[each], said[each]) for each in differing - other} == {}
+    known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
+    assert set(answers) == set(reference)
+    differing = {each for each in reference if answers[each] != reference[each]}
+    assert {each: (answers[each], reference[each]) for each in differing - known_to_differ} == {}
     # Of a row some answers may be the same with another release of busybox.
-    assert {row for row, questions in DIFFERS.items() if differing.isdisjoint(questions)} == set()
+    assert {row for row, questions in KNOWN_DIFFERENCES.items() if differing.isdisjoint(questions)} == set()
 
 
-def test_the_manual_tells_of_every_difference_from_docker() -> None:
-    assert set(DIFFERS) <= rows_of(DOCS)
+def test_manual_lists_every_difference_from_docker() -> None:
+    assert set(KNOWN_DIFFERENCES) <= rows_of(DOCS)

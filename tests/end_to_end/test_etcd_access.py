@@ -18,9 +18,9 @@ from cryptography.x509.oid import NameOID
 from node.base.config.agent import from_tables
 from node.base.host.preflight.checks import Severity
 from node.ledger.etcd.check import check_etcd
-from node.ledger.etcd.client import EtcdAccess, EtcdError, EtcdGateway
+from node.ledger.etcd.client import EtcdAccess, EtcdClient, EtcdError
 from node.ledger.etcd.ledger import EtcdLedger
-from node.ledger.factory import gateway
+from node.ledger.factory import make_etcd_client
 from node.ledger.protocol import LedgerError
 from scheduler.model.actions import Put
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-ge
 PREFIX = "/fofoca/test/homes/n1/"
 
 
-def make_certificates(folder: Path) -> None:
+def make_certificates(directory: Path) -> None:
     """A certificate that signs itself and serves for all: authority, server and client."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fofoca-test")])
@@ -46,13 +46,13 @@ def make_certificates(folder: Path) -> None:
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .sign(key, hashes.SHA256())
     )
-    (folder / "cert.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    (folder / "key.pem").write_bytes(
+    (directory / "cert.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+    (directory / "key.pem").write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
 
 
-async def test_certificates_of_both_sides_are_asked_for_and_checked(tmp_path: Path) -> None:
+async def test_mutual_tls_is_required_and_verified(tmp_path: Path) -> None:
     make_certificates(tmp_path)
     cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
     options = ("--cert-file", cert, "--key-file", key, "--trusted-ca-file", cert, "--client-cert-auth")
@@ -61,14 +61,14 @@ async def test_certificates_of_both_sides_are_asked_for_and_checked(tmp_path: Pa
         etcd.start()
         files = {"etcd_ca_file": cert, "etcd_cert_file": cert, "etcd_key_file": key}
         settings = {"kind": "etcd", "etcd_urls": [etcd.url], **files}
-        good = gateway(from_tables({"ledger": settings}).ledger)
+        good = make_etcd_client(from_tables({"ledger": settings}).ledger)
         ledger = await EtcdLedger.open(good, PREFIX, "n1", tmp_path / "lock")
         await ledger.commit([Put("t", "1", b"sealed")])
         assert await ledger.load() == {"t": {"1": b"sealed"}}
         await ledger.close()
-        for lacking in ({"etcd_ca_file"}, {"etcd_cert_file", "etcd_key_file"}):
-            less = {name: value for name, value in settings.items() if name not in lacking}
-            refused = gateway(from_tables({"ledger": less}).ledger)
+        for omitted in ({"etcd_ca_file"}, {"etcd_cert_file", "etcd_key_file"}):
+            less = {name: value for name, value in settings.items() if name not in omitted}
+            refused = make_etcd_client(from_tables({"ledger": less}).ledger)
             with pytest.raises(EtcdError):
                 await refused.call("/v3/maintenance/status", {})
             await refused.close()
@@ -76,21 +76,21 @@ async def test_certificates_of_both_sides_are_asked_for_and_checked(tmp_path: Pa
         etcd.stop()
 
 
-async def test_names_and_passwords_are_asked_for_and_sessions_renewed(tmp_path: Path) -> None:
+async def test_password_is_required_and_expired_session_is_renewed(tmp_path: Path) -> None:
     etcd = RealEtcd(tmp_path)
     try:
         etcd.start()
-        await protect(EtcdGateway(EtcdAccess(urls=(etcd.url,))))
-        anybody = EtcdGateway(EtcdAccess(urls=(etcd.url,)))
+        await enable_authentication(EtcdClient(EtcdAccess(urls=(etcd.url,))))
+        anonymous = EtcdClient(EtcdAccess(urls=(etcd.url,)))
         with pytest.raises(LedgerError, match="user name is empty"):
-            await EtcdLedger.open(anybody, PREFIX, "n1", tmp_path / "lock", patience_s=0)
+            await EtcdLedger.open(anonymous, PREFIX, "n1", tmp_path / "lock", timeout_s=0)
         (tmp_path / "password").write_text("wrong\n")
         known = {"kind": "etcd", "etcd_urls": [etcd.url], "etcd_user": "fofoca"}
         settings = from_tables({"ledger": {**known, "etcd_password_file": str(tmp_path / "password")}}).ledger
         with pytest.raises(LedgerError, match="invalid user ID or password"):
-            await EtcdLedger.open(gateway(settings), PREFIX, "n1", tmp_path / "lock", patience_s=5)
+            await EtcdLedger.open(make_etcd_client(settings), PREFIX, "n1", tmp_path / "lock", timeout_s=5)
         (tmp_path / "password").write_text("secret\n")
-        known_gateway = gateway(settings)
+        known_gateway = make_etcd_client(settings)
         ledger = await EtcdLedger.open(known_gateway, PREFIX, "n1", tmp_path / "lock")
         await ledger.commit([Put("t", "1", b"a")])
         known_gateway._token = "of a session that has ended"
@@ -101,7 +101,7 @@ async def test_names_and_passwords_are_asked_for_and_sessions_renewed(tmp_path: 
         etcd.stop()
 
 
-async def protect(etcd: EtcdGateway) -> None:
+async def enable_authentication(etcd: EtcdClient) -> None:
     """Let users in alone: fofoca, who may use /fofoca."""
     for name, password in (("root", "root"), ("fofoca", "secret")):
         await etcd.call("/v3/auth/user/add", {"name": name, "password": password})
@@ -113,25 +113,25 @@ async def protect(etcd: EtcdGateway) -> None:
     await etcd.close()
 
 
-async def test_a_member_that_is_gone_is_passed_over(tmp_path: Path) -> None:
+async def test_unreachable_member_is_skipped(tmp_path: Path) -> None:
     etcd = RealEtcd(tmp_path)
     try:
         etcd.start()
-        gateway = EtcdGateway(EtcdAccess(urls=("http://127.0.0.1:1", etcd.url + "/")))
-        ledger = await EtcdLedger.open(gateway, PREFIX, "n1", tmp_path / "lock", patience_s=0)
+        gateway = EtcdClient(EtcdAccess(urls=("http://127.0.0.1:1", etcd.url + "/")))
+        ledger = await EtcdLedger.open(gateway, PREFIX, "n1", tmp_path / "lock", timeout_s=0)
         await ledger.commit([Put("t", "1", b"")])
         await ledger.close()
     finally:
         etcd.stop()
 
 
-async def test_changes_of_other_users_end_no_ledger(tmp_path: Path) -> None:
+async def test_ledger_survives_changes_to_other_etcd_users(tmp_path: Path) -> None:
     etcd = RealEtcd(tmp_path)
     try:
         etcd.start()
-        await protect(EtcdGateway(EtcdAccess(urls=(etcd.url,))))
-        root = EtcdGateway(EtcdAccess(urls=(etcd.url,), user="root", password="root"))
-        ours = EtcdGateway(EtcdAccess(urls=(etcd.url,), user="fofoca", password="secret"))
+        await enable_authentication(EtcdClient(EtcdAccess(urls=(etcd.url,))))
+        root = EtcdClient(EtcdAccess(urls=(etcd.url,), user="root", password="root"))
+        ours = EtcdClient(EtcdAccess(urls=(etcd.url,), user="fofoca", password="secret"))
         ledger = await EtcdLedger.open(ours, PREFIX, "n1", tmp_path / "lock")
         for number in range(3):
             await root.call("/v3/auth/user/add", {"name": f"guest{number}", "password": "x"})
@@ -142,7 +142,7 @@ async def test_changes_of_other_users_end_no_ledger(tmp_path: Path) -> None:
         await root.call("/v3/auth/disable", {})
         await ledger.commit([Put("t", "1", b"open to all")])
         await ledger.close()
-        again = EtcdGateway(EtcdAccess(urls=(etcd.url,), user="fofoca", password="secret"))
+        again = EtcdClient(EtcdAccess(urls=(etcd.url,), user="fofoca", password="secret"))
         ledger = await EtcdLedger.open(again, PREFIX, "n1", tmp_path / "lock")
         assert await ledger.load() == {"t": {"1": b"open to all"}}
         await ledger.close()
@@ -151,14 +151,14 @@ async def test_changes_of_other_users_end_no_ledger(tmp_path: Path) -> None:
         etcd.stop()
 
 
-async def test_an_etcd_without_space_is_away_until_something_was_written(tmp_path: Path) -> None:
+async def test_full_etcd_is_unavailable_until_write_succeeds(tmp_path: Path) -> None:
     etcd = RealEtcd(tmp_path)
     try:
         etcd.start()
-        operator = EtcdGateway(EtcdAccess(urls=(etcd.url,)))
+        operator = EtcdClient(EtcdAccess(urls=(etcd.url,)))
         member = (await operator.call("/v3/maintenance/status", {}))["header"]["member_id"]
         alarm = {"memberID": member, "alarm": "NOSPACE"}
-        gateway = EtcdGateway(EtcdAccess(urls=(etcd.url,)))
+        gateway = EtcdClient(EtcdAccess(urls=(etcd.url,)))
         ledger = await EtcdLedger.open(gateway, PREFIX, "n1", tmp_path / "lock", lease_s=2.0)
         try:
             async with trio.open_nursery() as nursery:
@@ -166,15 +166,15 @@ async def test_an_etcd_without_space_is_away_until_something_was_written(tmp_pat
                 await operator.call("/v3/maintenance/alarm", {"action": "ACTIVATE", **alarm})
                 nursery.start_soon(ledger.commit, [Put("t", "1", b"")])
                 with trio.fail_after(15):
-                    while not ledger.away:
+                    while not ledger.write_error:
                         await trio.sleep(0.1)
                 for _ in range(20):  # two leases long: they are renewed
                     await trio.sleep(0.2)
-                    assert "space" in ledger.away
+                    assert "space" in ledger.write_error
                 assert ledger.held_until_s > trio.current_time()
                 await operator.call("/v3/maintenance/alarm", {"action": "DEACTIVATE", **alarm})
                 with trio.fail_after(15):
-                    while ledger.away:
+                    while ledger.write_error:
                         await trio.sleep(0.1)
                     await ledger.commit([Put("t", "2", b"")])
                 nursery.cancel_scope.cancel()
@@ -190,24 +190,24 @@ class Learner(BaseHTTPRequestHandler):
     """A member that does not vote yet, as etcd 3.6 answers."""
 
     def do_POST(self) -> None:
-        answer = b'{"code": 9, "message": "etcdserver: rpc not supported for learner"}'
+        response = b'{"code": 9, "message": "etcdserver: rpc not supported for learner"}'
         self.send_response(400)
-        self.send_header("content-length", str(len(answer)))
+        self.send_header("content-length", str(len(response)))
         self.end_headers()
-        self.wfile.write(answer)
+        self.wfile.write(response)
 
     def log_message(self, *_: object) -> None:
         """Nothing to say."""
 
 
-async def test_a_learner_is_passed_over(tmp_path: Path) -> None:
+async def test_learner_member_is_skipped(tmp_path: Path) -> None:
     etcd = RealEtcd(tmp_path)
     with ThreadingHTTPServer(("127.0.0.1", 0), Learner) as learner:
         threading.Thread(target=learner.serve_forever, daemon=True).start()
         try:
             etcd.start()
-            gateway = EtcdGateway(EtcdAccess(urls=(f"http://127.0.0.1:{learner.server_port}", etcd.url)))
-            ledger = await EtcdLedger.open(gateway, PREFIX, "n1", tmp_path / "lock", patience_s=0)
+            gateway = EtcdClient(EtcdAccess(urls=(f"http://127.0.0.1:{learner.server_port}", etcd.url)))
+            ledger = await EtcdLedger.open(gateway, PREFIX, "n1", tmp_path / "lock", timeout_s=0)
             await ledger.close()
         finally:
             learner.shutdown()

@@ -31,7 +31,7 @@ def etcd(tmp_path: Path) -> Iterator[RealEtcd]:
 
 @pytest.fixture
 def agents(tmp_path: Path, etcd: RealEtcd) -> Iterator[Agents]:
-    agents = Agents(tmp_path, 2, sealed=True)
+    agents = Agents(tmp_path, 2, encrypted=True)
     for node in agents.nodes.values():
         ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nstand_in_after_s = 1.0\n'
         gossip = "suspicion_min_s = 0.5\n"
@@ -48,9 +48,7 @@ def refusal(error: urllib.error.HTTPError) -> tuple[int, str]:
     return error.code, json.loads(error.read())["type"].rpartition(":")[2]
 
 
-def test_without_etcd_a_home_refuses_what_is_new_and_goes_on_later(
-    agents: Agents, etcd: RealEtcd, tmp_path: Path
-) -> None:
+def test_home_refuses_new_jobs_during_etcd_outage_and_recovers(agents: Agents, etcd: RealEtcd, tmp_path: Path) -> None:
     n1 = agents["n1"]
     before = n1.submit(argv=["sleep", "600"])
     eventually("it runs", lambda: n1.task(before)["state"] == "running")
@@ -61,20 +59,20 @@ def test_without_etcd_a_home_refuses_what_is_new_and_goes_on_later(
         assert refusal(refused.value) == (503, "ledger-away")
     assert n1.task(before)["state"] == "running"
     etcd.start()
-    eventually("it takes jobs again", lambda: takes_jobs(n1))
-    eventually("all others have ended", lambda: live(n1) == {before})
+    eventually("it takes jobs again", lambda: accepts_jobs(n1))
+    eventually("all others have ended", lambda: unfinished_jobs(n1) == {before})
     assert not (tmp_path / "refused").exists()
     assert n1.task(before)["state"] == "running"
     n1.kill()
     n1.start()
-    eventually("it remembers", lambda: n1.answers() and n1.task(before)["state"] == "running")
+    eventually("it remembers", lambda: n1.is_responding() and n1.task(before)["state"] == "running")
 
 
-def live(node: AgentProcess) -> set[int]:
+def unfinished_jobs(node: AgentProcess) -> set[int]:
     return {job["id"] for job in node.get("/v1/jobs") if job["state"] in ("pending", "running")}
 
 
-def takes_jobs(node: AgentProcess) -> bool:
+def accepts_jobs(node: AgentProcess) -> bool:
     try:
         node.submit(argv=["true"])
     except urllib.error.HTTPError as error:
@@ -82,12 +80,12 @@ def takes_jobs(node: AgentProcess) -> bool:
     return True
 
 
-def news_of_n1(node: AgentProcess) -> list[tuple[str, str]]:
+def events_of_n1(node: AgentProcess) -> list[tuple[str, str]]:
     events = node.get("/v1/events?kind=node.lost,node.back")
     return [(event["kind"], event["text"]) for event in events if event["node"] == "n1"]
 
 
-def test_another_node_stands_in_for_a_lost_home_until_it_is_back(agents: Agents, tmp_path: Path) -> None:
+def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents, tmp_path: Path) -> None:
     """n1 stands still, as a host does that is cut off: it comes back in the belief that nothing has happened."""
     n1, n2 = agents["n1"], agents["n2"]
     elsewhere = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
@@ -102,8 +100,8 @@ def test_another_node_stands_in_for_a_lost_home_until_it_is_back(agents: Agents,
         assert n2.task(elsewhere)["state"] == "running"
         eventually("the stand-in is known", lambda: n2.node("n1")["stand_in"] == "n2")
         assert n2.node("n1")["state"] == "failed"
-        assert b'fofoca_members{state="failed"} 1.0' in n2.read("/metrics")
-        assert news_of_n1(n2)[-1] == ("node.lost", "still lost: n2 stands in for its jobs")
+        assert b'fofoca_members{state="failed"} 1.0' in n2.from_metadata("/metrics")
+        assert events_of_n1(n2)[-1] == ("node.lost", "still lost: n2 stands in for its jobs")
         assert {job["id"] for job in n2.get("/v1/jobs")} == {elsewhere, held, meanwhile}
         # New jobs are n2's own, by their number: the stand-in takes none.
         assert n2.submit(argv=["true"]) % 1000 != held % 1000
@@ -114,22 +112,22 @@ def test_another_node_stands_in_for_a_lost_home_until_it_is_back(agents: Agents,
     eventually(
         "n1 hears of it", lambda: "starts anew to take its jobs back" in n1.config.with_suffix(".log").read_text()
     )
-    eventually("n1 is back", lambda: n1.answers() and address_of_n1(n2) == n1.url.removeprefix("http://"))
+    eventually("n1 is back", lambda: n1.is_responding() and address_of_n1(n2) == n1.url.removeprefix("http://"))
     assert n1.task(held)["state"] == "succeeded"
     assert n1.task(elsewhere)["state"] == "cancelled"
-    agents.whole()
-    eventually("it is news", lambda: news_of_n1(n2)[-1] == ("node.back", "back"))
+    agents.round_up()
+    eventually("it is news", lambda: events_of_n1(n2)[-1] == ("node.back", "back"))
     ended = {event["job"] for event in n1.get("/v1/events?kind=task.ended") if event["source"] == "n2"}
     assert ended >= {held}, "what happened while n1 was away is not known any more"
     assert n2.wait(n1.submit(argv=["true"]))["state"] == "succeeded"
     eventually("what it started before it began anew is reaped", lambda: not n1.children())
 
 
-def test_a_lost_homes_jobs_are_shown_before_anybody_stands_in(agents: Agents) -> None:
+def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     n1, n2 = agents["n1"], agents["n2"]
     n2.config.write_text(n2.config.read_text().replace("stand_in_after_s = 1.0", "stand_in_after_s = 600"))
     restart(n2)
-    agents.whole()
+    agents.round_up()
     runs = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
     ended = n1.submit(argv=["true"])
     waits = n1.submit(argv=["true"], queueing={"hold": True})
@@ -149,7 +147,7 @@ def test_a_lost_homes_jobs_are_shown_before_anybody_stands_in(agents: Agents) ->
     assert unknown.value.code == 404
 
 
-def test_a_home_that_changes_its_ledger_takes_its_jobs_along(agents: Agents, etcd: RealEtcd) -> None:
+def test_jobs_migrate_when_home_changes_ledger_kind(agents: Agents, etcd: RealEtcd) -> None:
     """n1 goes to its file and back, while n2 and its jobs stay where they are."""
     n1 = agents["n1"]
     runs = n1.submit(argv=["sleep", "600"])
@@ -157,18 +155,18 @@ def test_a_home_that_changes_its_ledger_takes_its_jobs_along(agents: Agents, etc
     eventually("it runs", lambda: n1.task(runs)["state"] == "running")
     in_etcd = n1.config.read_text()
     restart(n1, in_etcd.replace('kind = "etcd"\n', ""))
-    eventually("the record is in the file", lambda: moves(n1) == 1)
-    assert live(n1) == {runs, held}
+    eventually("the record is in the file", lambda: count_migrations(n1) == 1)
+    assert unfinished_jobs(n1) == {runs, held}
     later = n1.submit(argv=["true"], queueing={"hold": True})
     assert later == held + 1000
     etcd.stop()
     restart(n1)
-    assert live(n1) == {runs, held, later}
+    assert unfinished_jobs(n1) == {runs, held, later}
     etcd.start()
     restart(n1, in_etcd)
-    eventually("the record is in etcd", lambda: moves(n1) == 2)
+    eventually("the record is in etcd", lambda: count_migrations(n1) == 2)
     restart(n1)
-    assert live(n1) == {runs, held, later}
+    assert unfinished_jobs(n1) == {runs, held, later}
     task = n1.task(runs)
     assert (task["state"], task["attempt"]) == ("running", 1)
 
@@ -178,15 +176,15 @@ def restart(node: AgentProcess, config: str = "") -> None:
     node.kill()
     node.config.write_text(config or node.config.read_text())
     node.start()
-    eventually("it is back", node.answers)
+    eventually("it is back", node.is_responding)
 
 
-def moves(node: AgentProcess) -> int:
+def count_migrations(node: AgentProcess) -> int:
     return node.config.with_suffix(".log").read_text().count("this home's record has moved")
 
 
-def address_of_n1(asked: AgentProcess) -> str:
-    return next((str(node["address"]) for node in asked.get("/v1/nodes") if node["name"] == "n1"), "")
+def address_of_n1(observer: AgentProcess) -> str:
+    return next((str(node["address"]) for node in observer.get("/v1/nodes") if node["name"] == "n1"), "")
 
 
 def post(node: AgentProcess, path: str) -> bool:
@@ -194,6 +192,6 @@ def post(node: AgentProcess, path: str) -> bool:
     headers = {"authorization": f"Bearer {node.token}"}
     with suppress(OSError):
         request = urllib.request.Request(node.url + path, method="POST", headers=headers)
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return bool(answer.status == 202)
+        with urllib.request.urlopen(request, timeout=10) as response:
+            return bool(response.status == 202)
     return False

@@ -12,14 +12,14 @@ import trio
 
 from cluster import Member, Status
 from node.base.config.agent import from_tables
-from node.ledger.etcd.client import EtcdError, EtcdGateway, put, transact
+from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
 from node.ledger.managed_etcd import etcd_process
 from node.ledger.managed_etcd.certificates import write_certificates
-from node.ledger.managed_etcd.etcd_process import EtcdProcess, Membership
-from node.ledger.managed_etcd.ha_status import Card, Cards
-from node.ledger.managed_etcd.ledger_location import Place, RecordPlace
-from node.ledger.managed_etcd.local_member import OwnPart
-from node.ledger.managed_etcd.membership_manager import Caretaker
+from node.ledger.managed_etcd.etcd_process import EtcdMembership, EtcdProcess
+from node.ledger.managed_etcd.ha_status import HaNodeStatus, HaStatusTable
+from node.ledger.managed_etcd.ledger_location import LedgerLocation, ManagedLocator
+from node.ledger.managed_etcd.local_member import LocalMember
+from node.ledger.managed_etcd.membership_manager import MembershipManager
 
 pytestmark = pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 HOST = "127.0.0.1"
@@ -29,16 +29,16 @@ class OneNode:
     """Gossip of a cluster of one."""
 
     def __init__(self) -> None:
-        self.told: dict[str, bytes] = {}
+        self.published: dict[str, bytes] = {}
 
     def members(self) -> Sequence[Member]:
         return [Member("n1", (HOST, 1), Status.ALIVE, 1, 1, 0.0)]
 
     def state_of(self, name: str) -> Mapping[str, bytes]:
-        return self.told
+        return self.published
 
     def set_state(self, key: str, value: bytes | None, often: bool = False) -> None:
-        self.told[key] = value or b""
+        self.published[key] = value or b""
 
     def subscribe(self, on_member: object, on_state: object) -> None:
         pass
@@ -57,32 +57,32 @@ def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EtcdProc
     monkeypatch.setattr(etcd_process, "OPTIONS", small)
     write_certificates(tmp_path, [b"k" * 32], HOST)
     process = EtcdProcess(tmp_path, "n1", HOST, HOST, free_port_pair())
-    process.begin(Membership("e1", 1, {"n1": process.peer_url}))
+    process.join(EtcdMembership("e1", 1, {"n1": process.peer_url}))
     yield process
-    process.end()
+    process.remove()
     assert not (tmp_path / "data").exists()
 
 
-async def fill(etcd: EtcdGateway) -> None:
+async def fill(etcd: EtcdClient) -> None:
     for _ in range(40):
         await transact(etcd, [], [put(b"row", b"x" * (1 << 20))])
 
 
-async def test_an_etcd_without_space_forgets_old_versions_and_writes_again(member: EtcdProcess, tmp_path: Path) -> None:
-    place = RecordPlace(tmp_path)
-    await place.learn(Place().after("e1", {"n1": member.client_url}))
-    await place.until_it_serves(member.client_url)
-    etcd = place.gateway()
+async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProcess, tmp_path: Path) -> None:
+    location = ManagedLocator(tmp_path)
+    await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))
+    await location.wait_until_serving(member.client_url)
+    etcd = location.client()
     with pytest.raises(EtcdError, match="space"):
         await fill(etcd)
-    cards = Cards(OneNode())
-    cards.tell(Card(place.now, member_of="e1", port=1))
+    statuses = HaStatusTable(OneNode())
+    statuses.publish(HaNodeStatus(location.now, member_of="e1", port=1))
 
-    async def begin(host: str, membership: Membership) -> None:
+    async def begin(host: str, membership: EtcdMembership) -> None:
         raise AssertionError("there is no other host")
 
-    care = Caretaker(place, cards, begin, lambda host: member.peer_url, 60.0)
-    await care.look(etcd, await etcd.call("/v3/maintenance/status", {}))
+    manager = MembershipManager(location, statuses, begin, lambda host: member.peer_url, 60.0)
+    await manager.reconcile(etcd, await etcd.call("/v3/maintenance/status", {}))
     assert (await transact(etcd, [], [put(b"row", b"x" * (1 << 20))]))[0]
     await etcd.close()
 
@@ -90,15 +90,15 @@ async def test_an_etcd_without_space_forgets_old_versions_and_writes_again(membe
 @pytest.mark.parametrize("content", [b"{damaged", None])
 async def test_last_copy_is_recovered_without_a_usable_membership_file(tmp_path: Path, content: bytes | None) -> None:
     node, api = {"name": "n1", "data_dir": str(tmp_path)}, {"unix_socket": "/unused"}
-    own = OwnPart(from_tables({"node": node, "api": api, "ledger": {"member_port": free_port_pair()}}), tmp_path)
+    own = LocalMember(from_tables({"node": node, "api": api, "ledger": {"member_port": free_port_pair()}}), tmp_path)
     write_certificates(tmp_path / "etcd", [b"k" * 32], HOST)
     process, file = own.process, tmp_path / "etcd" / "member"
     try:
         with trio.fail_after(120):
-            process.begin(Membership("e1", 1, {"n1": process.peer_url}))
-            await own.place.learn(Place().after("e1", {"n1": process.client_url}))
-            await own.place.until_it_serves(process.client_url)
-            etcd = own.place.gateway()
+            process.join(EtcdMembership("e1", 1, {"n1": process.peer_url}))
+            await own.place.adopt(LedgerLocation().successor("e1", {"n1": process.client_url}))
+            await own.place.wait_until_serving(process.client_url)
+            etcd = own.place.client()
             await transact(etcd, [], [put(b"row", b"value")])
             process.stop()
             file.unlink() if content is None else file.write_bytes(content)
@@ -111,13 +111,13 @@ async def test_last_copy_is_recovered_without_a_usable_membership_file(tmp_path:
 
 
 def test_data_of_a_former_member_is_moved_aside(tmp_path: Path) -> None:
-    own, folder = OwnPart(from_tables({"node": {"name": "n1"}}), tmp_path), tmp_path / "etcd"
+    own, folder = LocalMember(from_tables({"node": {"name": "n1"}}), tmp_path), tmp_path / "etcd"
     (folder / "data").mkdir(parents=True)
     (folder / "data" / "records").write_text("records")
     (folder / "member").write_text("{damaged")
     assert own.process.membership() is None
     assert sorted(each.name for each in folder.iterdir()) == ["data", "member"]
     own.repair()
-    own.forget()
+    own.wipe()
     assert [each.read_text() for each in folder.glob("data.aside-*/records")] == ["records"]
     assert not (folder / "data").exists()

@@ -31,7 +31,7 @@ def task(fofoca: CommandLine) -> Iterator[int]:
     fofoca("lab", "down")
 
 
-def test_output_errors_and_exit_code_are_the_commands_own(fofoca: CommandLine, task: int) -> None:
+def test_exec_relays_stdout_stderr_and_exit_code(fofoca: CommandLine, task: int) -> None:
     ran = fofoca("exec", task, "--", "sh", "-c", "echo out; echo err >&2; exit 7")
     assert (ran.code, ran.out, ran.err) == (7, "out\n", "err\n")
     assert fofoca("exec", task, "--", "sh", "-c", "kill -9 $$").code == 137
@@ -39,41 +39,41 @@ def test_output_errors_and_exit_code_are_the_commands_own(fofoca: CommandLine, t
     assert (unknown.code, unknown.err.strip()) == (127, "fofoca: the container has no command no-such-command")
 
 
-def test_input_and_its_end_arrive(fofoca: CommandLine, task: int) -> None:
+def test_exec_relays_stdin_and_eof(fofoca: CommandLine, task: int) -> None:
     text = "some words\n" * 100_000
     ran = fofoca.ok("exec", "-i", task, "--", "md5sum", stdin=text)
     assert ran.out.split()[0] == hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def test_a_terminal_is_one_and_its_exit_code_comes_back(fofoca: CommandLine, task: int) -> None:
+def test_exec_allocates_terminal_and_returns_exit_code(fofoca: CommandLine, task: int) -> None:
     pid, terminal = pty.fork()
     if pid == 0:
         os.execve(FOFOCA, ["fofoca", "exec", "-it", str(task), "--", "sh"], fofoca.full_environment())
-    seen, deadline, answered = b"", time.monotonic() + 20, False
+    seen, deadline, typed = b"", time.monotonic() + 20, False
     while time.monotonic() < deadline:
         if select.select([terminal], [], [], 0.1)[0]:
             try:
                 seen += os.read(terminal, 4096)
             except OSError:
                 break
-        if b"#" in seen and not answered:
+        if b"#" in seen and not typed:
             os.write(terminal, b"test -t 0 && exit 5\r")
-            answered = True
+            typed = True
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 5, seen
 
 
-def test_files_come_back_as_they_went(fofoca: CommandLine, task: int, tmp_path: Path) -> None:
-    folder = tmp_path / "folder"
-    folder.mkdir()
-    (folder / "data").write_bytes(os.urandom(3_000_000))
-    (folder / "link").symlink_to("data")
-    (folder / "away").symlink_to("/etc/passwd")
+def test_cp_round_trips_files(fofoca: CommandLine, task: int, tmp_path: Path) -> None:
+    directory = tmp_path / "folder"
+    directory.mkdir()
+    (directory / "data").write_bytes(os.urandom(3_000_000))
+    (directory / "link").symlink_to("data")
+    (directory / "away").symlink_to("/etc/passwd")
     assert fofoca.ok("exec", task, "--", "sh", "-c", "umask").out == "0022\n"
-    fofoca.ok("cp", folder, f"{task}:/inside")
-    fofoca.ok("cp", folder / "away", f"{task}:/inside/away")
+    fofoca.ok("cp", directory, f"{task}:/inside")
+    fofoca.ok("cp", directory / "away", f"{task}:/inside/away")
     assert "/inside/away" in fofoca.ok("exec", task, "--", "find", "/inside", "-type", "l").out
     assert "lead out of the copy: the link back/away\n" in fofoca.ok("cp", f"{task}:/inside", tmp_path / "back").err
-    assert (tmp_path / "back" / "data").read_bytes() == (folder / "data").read_bytes()
+    assert (tmp_path / "back" / "data").read_bytes() == (directory / "data").read_bytes()
     assert os.readlink(tmp_path / "back" / "link") == "data"
     assert "neither a file nor a folder" in fofoca("cp", f"{task}:/dev/null", tmp_path).err
     missing = fofoca("cp", f"{task}:/missing", tmp_path)
@@ -81,7 +81,7 @@ def test_files_come_back_as_they_went(fofoca: CommandLine, task: int, tmp_path: 
     assert "/missing: No such file" in missing.err
 
 
-def test_a_frozen_task_is_not_entered_until_it_is_thawed(fofoca: CommandLine, task: int) -> None:
+def test_exec_is_refused_until_frozen_task_is_thawed(fofoca: CommandLine, task: int) -> None:
     fofoca.ok("freeze", task)
     refused = fofoca("exec", task, "--", "true")
     assert refused.code == 2
@@ -90,25 +90,25 @@ def test_a_frozen_task_is_not_entered_until_it_is_thawed(fofoca: CommandLine, ta
     fofoca.ok("exec", task, "--", "true")
 
 
-def test_what_does_not_run_is_said(fofoca: CommandLine, task: int) -> None:
+def test_exec_reports_unknown_job_or_task(fofoca: CommandLine, task: int) -> None:
     assert "no job 99001" in fofoca("exec", 99001, "--", "true").err
     assert "no task 7" in fofoca("exec", f"{task}.7", "--", "true").err
     assert "expected a job's ID" in fofoca("exec", "../x", "--", "true").err
 
 
 @pytest.mark.usefixtures("task")
-def test_a_job_can_be_run_as_if_it_were_here(fofoca: CommandLine) -> None:
+def test_run_relays_output_and_exit_code(fofoca: CommandLine) -> None:
     small = ("--image", "busybox", "--cpu", "100m", "--memory", "32M")
     ran = fofoca("run", *small, "--", "sh", "-c", "echo out; echo err >&2; exit 7")
     assert (ran.code, ran.out) == (7, "out\n")
-    *waiting, own, end = ran.err.splitlines()
+    *waiting, stderr_line, last_line = ran.err.splitlines()
     assert all(line.startswith("fofoca: job") for line in waiting), "a slow start is told"
-    assert own == "err"
-    assert "exit code 7" in end
+    assert stderr_line == "err"
+    assert "exit code 7" in last_line
 
 
 @pytest.mark.usefixtures("task")
-def test_ending_a_run_cancels_its_job(fofoca: CommandLine) -> None:
+def test_terminating_run_cancels_its_job(fofoca: CommandLine) -> None:
     """By SIGTERM: where tests run in the background, SIGINT is ignored by all of them."""
     words = [FOFOCA, "run", "--image", "busybox", "--cpu", "100m", "--memory", "32M", "--name", "endless"]
     words += ["--", "sh", "-c", "while :; do echo here; sleep 1; done"]
@@ -125,9 +125,9 @@ def test_ending_a_run_cancels_its_job(fofoca: CommandLine) -> None:
     assert [job["state"] for job in fofoca.ok("jobs", "--json").json if job["name"] == "endless"] == ["cancelled"]
 
 
-def test_what_runs_inside_for_somebody_outlives_the_agent_and_ends_as_he_says(fofoca: CommandLine, task: int) -> None:
-    said = "trap 'echo told; exit 3' TERM; echo ready; while :; do sleep 0.1; done"
-    process = fofoca.start("exec", task, "--", "sh", "-c", said)
+def test_exec_survives_agent_restart_and_forwards_signals(fofoca: CommandLine, task: int) -> None:
+    script = "trap 'echo told; exit 3' TERM; echo ready; while :; do sleep 0.1; done"
+    process = fofoca.start("exec", task, "--", "sh", "-c", script)
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
@@ -141,7 +141,7 @@ def test_what_runs_inside_for_somebody_outlives_the_agent_and_ends_as_he_says(fo
         stop(process)
 
 
-def test_a_job_of_ones_own_has_standard_input_or_a_terminal(fofoca: CommandLine, task: int) -> None:
+def test_run_provides_stdin_or_terminal(fofoca: CommandLine, task: int) -> None:
     counted = fofoca(
         "run", "-i", "--name", "counting", "--image", "busybox", "--", "sh", "-c", "wc -l; exit 3", stdin="a\nb\n"
     )
@@ -153,7 +153,7 @@ def test_a_job_of_ones_own_has_standard_input_or_a_terminal(fofoca: CommandLine,
     assert (refused.code, "one task" in refused.err) == (2, True)
 
 
-def test_a_command_ends_with_the_token_that_it_was_entered_with(fofoca: CommandLine, task: int) -> None:
+def test_exec_stops_when_its_token_is_revoked(fofoca: CommandLine, task: int) -> None:
     made = fofoca.ok("token", "create", "ben", "--role", "operator")
     ben = CommandLine(fofoca.lab, {"FOFOCA_TOKEN": made.out.strip()})
     entered = ben.start("exec", task, "--", "sleep", 987)

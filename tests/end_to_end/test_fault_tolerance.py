@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import CommandLine, eventually, remains_of
+from tests.end_to_end.command_line import CommandLine, eventually, lab_leftovers
 
 pytestmark = [
     pytest.mark.slow,
@@ -40,14 +40,14 @@ class Cluster:
     protected: bool
     starts: Path
 
-    def submit(self, taken_by: str, *words: str, runs_on: str = "") -> int:
+    def submit(self, home: str, *words: str, runs_on: str = "") -> int:
         """A job that lasts until `finish`."""
         others = [name for name in ("n1", "n2", "n3") if runs_on not in ("", name)]
         if others:
             self.fofoca.ok("cordon", *others)
         line = f"cd {self.starts}; echo $FOFOCA_ATTEMPT >>$FOFOCA_JOB_ID; until [ -e end ]; do sleep 0.2; done"
         command = ("submit", "--cpu", "100m", "--memory", "16M", *words, "--", "sh", "-c", line)
-        job = int(self.fofoca.ok("lab", "exec", taken_by, "--", "fofoca", *command).out)
+        job = int(self.fofoca.ok("lab", "exec", home, "--", "fofoca", *command).out)
         if "--hold" not in words:
             eventually("it has started", lambda: self.started(job) == [1])
         if others:
@@ -61,19 +61,19 @@ class Cluster:
 
     def state(self, job: int) -> str:
         """As another node than the home tells it; "" if that knows of no such job."""
-        asked = self.fofoca("job", job, "--json")
-        return str(asked.json["state"]) if asked.code == 0 else ""
+        result = self.fofoca("job", job, "--json")
+        return str(result.json["state"]) if result.code == 0 else ""
 
     def runs_again(self, job: int) -> bool:
         return self.started(job) == [1, 2] and self.state(job) == "running"
 
-    def end(self, *jobs: int) -> None:
+    def finish(self, *jobs: int) -> None:
         """Nothing else was lost: all end well."""
         (self.starts / "end").touch()
         eventually("all end well", lambda: {self.state(job) for job in jobs} == {"succeeded"}, LOSS_S)
         (self.starts / "end").unlink()
 
-    def back(self) -> None:
+    def restore_home(self) -> None:
         """Have the home's host again, with all that belongs to it."""
         self.fofoca.ok("lab", "start", HOME)
         eventually("all are alive", lambda: {node["state"] for node in self.fofoca.nodes().values()} == {"alive"})
@@ -88,15 +88,15 @@ class Cluster:
 def cluster(
     request: pytest.FixtureRequest, fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
     protected = ["--protected"] if request.param else []
     fofoca.ok("lab", "up", "--nodes", 3, "--runtime", "process", *protected, timeout_s=200)
     yield Cluster(fofoca, request.param, tmp_path_factory.mktemp("starts"))
     fofoca("lab", "down", timeout_s=120)
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
 
 
-def test_each_row_of_the_manual_has_a_test() -> None:
+def test_each_failure_in_manual_has_test() -> None:
     table = MANUAL.read_text().split("## What survives what")[1].split("\n## ")[0]
     rows = [line.split("|")[1].strip() for line in table.splitlines() if line.startswith("| ")][1:]
     assert rows == [*ROWS]
@@ -105,16 +105,16 @@ def test_each_row_of_the_manual_has_a_test() -> None:
     }
 
 
-def test_agent_is_lost_and_what_runs_runs_on(cluster: Cluster) -> None:
+def test_agent_is_lost_and_tasks_keep_running(cluster: Cluster) -> None:
     here, there = (cluster.submit(HOME, runs_on=name) for name in (HOME, "n2"))
     cluster.fofoca.ok("lab", "kill", HOME)
-    cluster.back()
+    cluster.restore_home()
     assert (cluster.state(here), cluster.state(there)) == ("running", "running")
-    cluster.end(here, there)
+    cluster.finish(here, there)
     assert (cluster.started(here), cluster.started(there)) == ([1], [1])
 
 
-def test_network_is_cut_and_older_copies_are_stopped(cluster: Cluster) -> None:
+def test_network_is_cut_and_outdated_attempts_are_stopped(cluster: Cluster) -> None:
     """The home is alone; the others start again what it runs for them, but never what must not run twice."""
     of_others = cluster.submit("n1", runs_on=HOME)
     once = cluster.submit("n1", "--on-lost", "fail", runs_on=HOME)
@@ -124,46 +124,46 @@ def test_network_is_cut_and_older_copies_are_stopped(cluster: Cluster) -> None:
     cluster.fofoca.ok("lab", "heal")
     eventually("all are alive", lambda: {node["state"] for node in cluster.fofoca.nodes().values()} == {"alive"})
     eventually("the home answers", lambda: cluster.fofoca("release", waits).code == 0, LOSS_S)
-    cluster.end(of_others, waits)
+    cluster.finish(of_others, waits)
     assert cluster.started(of_others) == [1, 2]
     assert cluster.started(once) == [1]
 
 
-def test_host_is_lost_and_comes_back(cluster: Cluster) -> None:
+def test_host_is_lost_and_returns(cluster: Cluster) -> None:
     of_others = cluster.submit("n1", runs_on=HOME)
-    own, waits = cluster.submit(HOME, runs_on=HOME), cluster.submit(HOME, "--hold")
+    of_home, waits = cluster.submit(HOME, runs_on=HOME), cluster.submit(HOME, "--hold")
     cluster.fofoca.ok("lab", "kill", HOME, "--host")
     eventually("what others took runs elsewhere", lambda: cluster.runs_again(of_others), LOSS_S)
     if cluster.protected:
-        eventually("so does what it took itself", lambda: cluster.runs_again(own), LOSS_S)
+        eventually("so does what it took itself", lambda: cluster.runs_again(of_home), LOSS_S)
         cluster.fofoca.ok("release", waits)
         eventually("a waiting job starts", lambda: cluster.started(waits) == [1])
-        cluster.back()
+        cluster.restore_home()
     else:
-        assert cluster.started(own) == [1], "it waits for its home"
-        cluster.back()
-        eventually("it starts again", lambda: cluster.runs_again(own), LOSS_S)
+        assert cluster.started(of_home) == [1], "it waits for its home"
+        cluster.restore_home()
+        eventually("it starts again", lambda: cluster.runs_again(of_home), LOSS_S)
         cluster.fofoca.ok("release", waits)
-    cluster.end(of_others, own, waits)
-    assert (cluster.started(own), cluster.started(waits)) == ([1, 2], [1])
+    cluster.finish(of_others, of_home, waits)
+    assert (cluster.started(of_home), cluster.started(waits)) == ([1, 2], [1])
 
 
-def test_disk_is_lost_as_well(cluster: Cluster) -> None:
+def test_disk_is_lost_with_its_host(cluster: Cluster) -> None:
     of_others = cluster.submit("n1", runs_on=HOME)
-    own, waits = cluster.submit(HOME, runs_on="n2"), cluster.submit(HOME, "--hold")
+    of_home, waits = cluster.submit(HOME, runs_on="n2"), cluster.submit(HOME, "--hold")
     nodes = cluster.fofoca.ok("lab", "status", "--json").json["nodes"]
     cluster.fofoca.ok("lab", "kill", HOME, "--host")
     shutil.rmtree(next(node["data"] for node in nodes if node["name"] == HOME))
     eventually("what others took runs elsewhere", lambda: cluster.runs_again(of_others), LOSS_S)
     if cluster.protected:
         eventually("the waiting job is there", lambda: cluster.fofoca("release", waits).code == 0)
-        cluster.end(of_others, own, waits)
-        cluster.back()
-        assert {cluster.state(job) for job in (own, waits)} == {"succeeded"}
+        cluster.finish(of_others, of_home, waits)
+        cluster.restore_home()
+        assert {cluster.state(job) for job in (of_home, waits)} == {"succeeded"}
     else:
-        cluster.back()
+        cluster.restore_home()
         eventually("its jobs are gone", lambda: cluster.state(waits) == "")
         again = cluster.submit(HOME)
-        assert again not in (own, waits), "an id names one job for ever"
-        cluster.end(of_others, again)
-    assert cluster.started(own) == [1]
+        assert again not in (of_home, waits), "an id names one job for ever"
+        cluster.finish(of_others, again)
+    assert cluster.started(of_home) == [1]

@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from node.base.host.mounts.staged_mounts import scratch_obstacle
-from node.containers.runtime.factory import lxc_obstacles
-from tests.end_to_end.command_line import CommandLine, Ran, eventually
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.small_disk import RESERVE_BYTES, SmallDisk
 
-OBSTACLES = [*lxc_obstacles(), *([obstacle] if (obstacle := scratch_obstacle()) else [])]
+SKIP_REASONS = [*lxc_problems(), *([reason] if (reason := scratch_unavailable_reason()) else [])]
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.lxc,
     pytest.mark.root,
-    pytest.mark.skipif(bool(OBSTACLES), reason="; ".join(OBSTACLES)),
+    pytest.mark.skipif(bool(SKIP_REASONS), reason="; ".join(SKIP_REASONS)),
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M")
 
@@ -67,8 +67,8 @@ def node(fofoca: CommandLine, request: pytest.FixtureRequest) -> Iterator[SmallN
 
 @pytest.mark.parametrize("node", [False], indirect=True)
 @pytest.mark.parametrize("reuse", [(), ("--reuse", "--array", "0")])
-def test_a_task_that_writes_without_end_is_ended_before_others_suffer(node: SmallNode, reuse: tuple[str, ...]) -> None:
-    lab, least_free = node.lab, node.free_bytes()
+def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallNode, reuse: tuple[str, ...]) -> None:
+    lab, min_free = node.lab, node.free_bytes()
     writes = "while sleep 0.2; do date >>/log || exit 1; done"
     quiet = lab.submit(*SMALL, "--", "sh", "-c", writes)
     node.running(quiet)
@@ -76,18 +76,18 @@ def test_a_task_that_writes_without_end_is_ended_before_others_suffer(node: Smal
         *SMALL, *reuse, "--", "sh", "-c", "while head -c 1048576 /dev/zero >>/fill; do sleep 0.03; done; sleep 99"
     )
     while lab.task(hog)["state"] in ("pending", "running"):
-        least_free = min(least_free, node.free_bytes())
+        min_free = min(min_free, node.free_bytes())
     ended = lab.task(hog)
     assert ended["state"] == "failed", ended
     assert "more than it asked for to the disk of n1" in ended["reason"]
-    assert least_free > RESERVE_BYTES // 2
+    assert min_free > RESERVE_BYTES // 2
     eventually("its space is free", lambda: node.free_bytes() > 2 * RESERVE_BYTES, 60)
     lab.ok("wait", lab.submit(*SMALL, "--", "true"), "--timeout", "60s")
     assert node.running(quiet)["attempt"] == 1
 
 
 @pytest.mark.parametrize("node", [True], indirect=True)
-def test_a_full_disk_stops_nothing_but_what_is_new(node: SmallNode, tmp_path: Path) -> None:
+def test_full_disk_blocks_only_new_work(node: SmallNode, tmp_path: Path) -> None:
     lab, archive = node.lab, archive_of(tmp_path, 8 << 20)
     quiet = lab.submit(*SMALL, "--", "sh", "-c", "echo begun; while ! [ -e /go ]; do sleep 0.1; done; echo over")
     node.running(quiet)
@@ -98,18 +98,18 @@ def test_a_full_disk_stops_nothing_but_what_is_new(node: SmallNode, tmp_path: Pa
     node.running(hog)
     eventually("the disk is full", lambda: node.free_bytes() < 1 << 20, 60)
 
-    refused(lab("submit", *SMALL, "--", "true"))
-    refused(lab("image", "import", "large", archive))
+    assert_refused(lab("submit", *SMALL, "--", "true"))
+    assert_refused(lab("image", "import", "large", archive))
     assert node.files() == images
     lab.ok("exec", quiet, "--", "true")
     lab.ok("lab", "kill", "n1")
     node.restart()
     assert node.running(quiet)["attempt"] == 1
-    refused(lab("submit", *SMALL, "--", "true"))
+    assert_refused(lab("submit", *SMALL, "--", "true"))
 
     lab.ok("cancel", hog)
     eventually("its space is free", lambda: node.free_bytes() > RESERVE_BYTES, 60)
-    again = eventually("new work is taken", lambda: accepted(lab("submit", *SMALL, "--", "true")), 60)
+    again = eventually("new work is taken", lambda: accepted_job_id(lab("submit", *SMALL, "--", "true")), 60)
     lab.ok("wait", again, "--timeout", "60s")
     lab.ok("image", "import", "large", archive)
     lab.ok("exec", quiet, "--", "touch", "/go")
@@ -118,19 +118,19 @@ def test_a_full_disk_stops_nothing_but_what_is_new(node: SmallNode, tmp_path: Pa
     assert lab.ok("logs", quiet).out == "begun\nover\n"
 
 
-def archive_of(folder: Path, size_bytes: int) -> Path:
-    (folder / "large").write_bytes(os.urandom(size_bytes))
-    with tarfile.open(folder / "large.tar", "w") as tar:
-        tar.add(folder / "large", "large")
-    return folder / "large.tar"
+def archive_of(directory: Path, size_bytes: int) -> Path:
+    (directory / "large").write_bytes(os.urandom(size_bytes))
+    with tarfile.open(directory / "large.tar", "w") as tar:
+        tar.add(directory / "large", "large")
+    return directory / "large.tar"
 
 
-def refused(ran: Ran) -> None:
+def assert_refused(ran: CommandResult) -> None:
     assert ran.code != 0
     assert "disk of this node" in ran.err, ran.err
 
 
-def accepted(ran: Ran) -> int | None:
+def accepted_job_id(ran: CommandResult) -> int | None:
     with suppress(ValueError):
         return int(ran.out)
     return None

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import CommandLine
 
-pytestmark = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
 HEADERS = {
     "Host": "shimoo.com.br",
@@ -57,39 +57,44 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     fofoca("lab", "down")
 
 
-def ask(lab: CommandLine, door: str, headers: dict[str, str]) -> tuple[int, dict[str, str], str]:
+def send_request(lab: CommandLine, gateway: str, headers: dict[str, str]) -> tuple[int, dict[str, str], str]:
     """Send a request from n1, as a front end."""
-    done: Any = lab.ok("lab", "exec", "n1", "--", sys.executable, "-c", REQUEST, door, json.dumps(headers)).json
+    done: Any = lab.ok("lab", "exec", "n1", "--", sys.executable, "-c", REQUEST, gateway, json.dumps(headers)).json
     status, fields, body = done
     return status, fields, body
 
 
-def test_one_request_to_any_node_and_a_container_answers(lab: CommandLine) -> None:
-    status, headers, body = ask(lab, "10.78.0.2:8650", HEADERS)
+def test_request_to_any_node_starts_container_that_responds(lab: CommandLine) -> None:
+    status, headers, body = send_request(lab, "10.78.0.2:8650", HEADERS)
     assert (status, headers["x-fofoca-cold-start"]) == (200, "1"), (status, headers, body)
     assert 0 < int(headers["x-fofoca-start-ms"]) < 60_000
     assert "host shimoo.com.br" in body
 
     # From now on any door knows the way, by the wish or by the host alone, and nothing is started anew.
-    for door in ("10.78.0.1:8650", "10.78.0.2:8650"):
-        for wish in (HEADERS, {"Host": "Shimoo.com.br:80"}):
-            status, headers, same = ask(lab, door, wish)
+    for gateway in ("10.78.0.1:8650", "10.78.0.2:8650"):
+        for request_headers in (HEADERS, {"Host": "Shimoo.com.br:80"}):
+            status, headers, same = send_request(lab, gateway, request_headers)
             assert (status, same) == (200, body)
             assert "x-fofoca-cold-start" not in headers
 
     # A front end that proxies by itself is told the address, and it is the container's.
-    status, headers, _ = ask(lab, "10.78.0.1:8650", {**HEADERS, "X-Fofoca-Door": "answer"})
+    status, headers, _ = send_request(lab, "10.78.0.1:8650", {**HEADERS, "X-Fofoca-Door": "answer"})
     assert status == 200
-    status, headers, same = ask(lab, headers["x-backend-address"], {"Host": "shimoo.com.br"})
+    status, headers, same = send_request(lab, headers["x-backend-address"], {"Host": "shimoo.com.br"})
     assert (status, same) == (200, body)
     assert "via" not in headers
 
 
-def test_the_hosting_platforms_request_word_for_word(lab: CommandLine) -> None:
+def test_hosting_platform_request_works_verbatim(lab: CommandLine) -> None:
     user = {"X-User": "slide", "X-Backend": "b:u:slide:1", "Host": "slide.com.br", "X-User-Domains": "slide.com.br"}
-    words = {**HEADERS, **user, "X-Application": "tomcat8;jdk=8", "X-Homedir": "ha-pool02/ha-pool02-fs02/slide/home"}
-    words["X-Idle-Timeout"] = words.pop("X-Idle-Timout")
-    status, headers, body = ask(lab, "10.78.0.1:8650", words)
+    request_headers = {
+        **HEADERS,
+        **user,
+        "X-Application": "tomcat8;jdk=8",
+        "X-Homedir": "ha-pool02/ha-pool02-fs02/slide/home",
+    }
+    request_headers["X-Idle-Timeout"] = request_headers.pop("X-Idle-Timout")
+    status, headers, body = send_request(lab, "10.78.0.1:8650", request_headers)
     assert (status, headers["x-fofoca-cold-start"]) == (200, "1"), (status, headers, body)
     assert body == "b-u-slide-1 jdk 8 home /home/slide\n"
     (job,) = [job for job in lab.ok("jobs", "--json").json if job["owner"] == "slide"]
@@ -97,7 +102,7 @@ def test_the_hosting_platforms_request_word_for_word(lab: CommandLine) -> None:
     assert inside.split("\n")[:2] == [body.strip(), "b-u-slide-1"]
 
 
-def test_a_host_that_nobody_answers_for_is_told_so(lab: CommandLine) -> None:
-    status, headers, body = ask(lab, "10.78.0.1:8650", {"Host": "nobody.example"})
+def test_unknown_host_gets_404(lab: CommandLine) -> None:
+    status, headers, body = send_request(lab, "10.78.0.1:8650", {"Host": "nobody.example"})
     assert (status, headers["content-type"]) == (404, "application/problem+json")
     assert "X-Backend" in body

@@ -23,17 +23,17 @@ from tests.node.gateway.http_parts import (
     Backend,
     MemorySites,
     RawClient,
-    RunningDoor,
-    answer,
+    RunningGateway,
     backend,
-    door,
+    run_gateway,
     scripted,
+    send_response,
 )
 
 EXAMPLES = Path(__file__).parents[2] / "docs/examples/door"
 HOST = "shimoo.com.br"
 KEY = "b:u:shimoo:1"
-WORDS = {"X-Backend": "b:u:shimoo:9", "X-User": "shimoo", "X-Memory-Limit": "9999", "X-Fofoca-Door": "answer",
+SPOOFED_HEADERS = {"X-Backend": "b:u:shimoo:9", "X-User": "shimoo", "X-Memory-Limit": "9999", "X-Fofoca-Door": "answer",
          "X-Fofoca-Token": "fof1.x", "X-Instance": "9", "X-Forwarded-For": "6.6.6.6"}  # fmt: skip
 
 
@@ -52,7 +52,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-async def listening(port: int, process: trio.Process) -> None:
+async def wait_until_listening(port: int, process: trio.Process) -> None:
     with trio.fail_after(PATIENCE_S):
         while True:
             try:
@@ -71,7 +71,7 @@ async def running(command: list[str], ports: list[int]) -> AsyncIterator[None]:
         process = await nursery.start(partial(trio.run_process, command, check=False))
         try:
             for port in ports:
-                await listening(port, process)
+                await wait_until_listening(port, process)
             yield
         finally:
             process.terminate()
@@ -82,82 +82,98 @@ async def running(command: list[str], ports: list[int]) -> AsyncIterator[None]:
             nursery.cancel_scope.cancel()
 
 
-def certificate(folder: Path) -> None:
+def create_certificate(directory: Path) -> None:
     """Make one for the site's host name."""
-    files = ["-keyout", str(folder / f"{HOST}.key"), "-out", str(folder / f"{HOST}.crt")]
+    files = ["-keyout", str(directory / f"{HOST}.key"), "-out", str(directory / f"{HOST}.crt")]
     key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     subprocess.run(["openssl", "req", "-x509", *key, *files, "-subj", f"/CN={HOST}"], check=True, capture_output=True)
-    (folder / f"{HOST}.key").chmod(0o644)  # nginx's workers read it
+    (directory / f"{HOST}.key").chmod(0o644)  # nginx's workers read it
 
 
-def example(name: str, doors: Sequence[int]) -> str:
+def example(name: str, gateway_ports: Sequence[int]) -> str:
     """Return it for the doors at these ports; one may stand for both of the example."""
     text = (EXAMPLES / name).read_text()
-    return text.replace("10.0.0.1:8650", f"127.0.0.1:{doors[0]}").replace("10.0.0.2:8650", f"127.0.0.1:{doors[-1]}")
+    return text.replace("10.0.0.1:8650", f"127.0.0.1:{gateway_ports[0]}").replace(
+        "10.0.0.2:8650", f"127.0.0.1:{gateway_ports[-1]}"
+    )
 
 
 @asynccontextmanager
-async def nginx(*doors: int, read_timeout: str = "120s") -> AsyncIterator[tuple[int, int, int]]:
+async def nginx(*gateway_ports: int, read_timeout: str = "120s") -> AsyncIterator[tuple[int, int, int]]:
     """Run the example in front of a door; yields the ports for forwarding, for asking, and for TLS."""
     command = program("nginx")
-    folder = Path(tempfile.mkdtemp(prefix="fofoca-nginx."))
-    folder.chmod(0o755)
-    forward, asking, tls = free_ports(3)
-    certificate(folder)
-    text = example("nginx.conf", doors).replace("proxy_read_timeout 120s;", f"proxy_read_timeout {read_timeout};")
+    directory = Path(tempfile.mkdtemp(prefix="fofoca-nginx."))
+    directory.chmod(0o755)
+    forward, lookup, tls = free_ports(3)
+    create_certificate(directory)
+    text = example("nginx.conf", gateway_ports).replace(
+        "proxy_read_timeout 120s;", f"proxy_read_timeout {read_timeout};"
+    )
     text = text.replace("upstream_timeout 10s;", "upstream_timeout 1500ms;").replace(
         "listen 8080;", f"listen 127.0.0.1:{forward};"
     )
-    text = text.replace("listen 8081;", f"listen 127.0.0.1:{asking};")
-    text = text.replace("listen 443 ssl;", f"listen 127.0.0.1:{tls} ssl;").replace("/etc/nginx/sites", str(folder))
-    places = "".join(f"{each}_temp_path {folder};\n" for each in ("proxy", "fastcgi", "uwsgi", "scgi", "client_body"))
-    text = text.replace("http {", f"http {{\naccess_log off;\n{places}", 1)
-    text = f"daemon off;\npid {folder}/pid;\n" + text.replace("processes auto", "processes 1")
-    shutil.copy(EXAMPLES / "fofoca-words.conf", folder)
-    (folder / "nginx.conf").write_text(text)
-    whole = [command, "-p", str(folder), "-e", f"{folder}/errors", "-c", f"{folder}/nginx.conf"]
+    text = text.replace("listen 8081;", f"listen 127.0.0.1:{lookup};")
+    text = text.replace("listen 443 ssl;", f"listen 127.0.0.1:{tls} ssl;").replace("/etc/nginx/sites", str(directory))
+    temp_paths = "".join(
+        f"{each}_temp_path {directory};\n" for each in ("proxy", "fastcgi", "uwsgi", "scgi", "client_body")
+    )
+    text = text.replace("http {", f"http {{\naccess_log off;\n{temp_paths}", 1)
+    text = f"daemon off;\npid {directory}/pid;\n" + text.replace("processes auto", "processes 1")
+    shutil.copy(EXAMPLES / "fofoca-words.conf", directory)
+    (directory / "nginx.conf").write_text(text)
+    argv = [command, "-p", str(directory), "-e", f"{directory}/errors", "-c", f"{directory}/nginx.conf"]
     try:
-        async with running(whole, [forward, asking, tls]):
-            yield forward, asking, tls
+        async with running(argv, [forward, lookup, tls]):
+            yield forward, lookup, tls
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 @asynccontextmanager
-async def haproxy(*doors: int) -> AsyncIterator[int]:
+async def haproxy(*gateway_ports: int) -> AsyncIterator[int]:
     """Run the example in front of a door; yields its port."""
     command = program("haproxy")
     (port,) = free_ports(1)
-    text = example("haproxy.cfg", doors).replace("bind :8080", f"bind 127.0.0.1:{port}")
-    with tempfile.TemporaryDirectory(prefix="fofoca-haproxy.") as folder:
-        (Path(folder) / "haproxy.cfg").write_text(text)
-        async with running([command, "-db", "-q", "-f", f"{folder}/haproxy.cfg"], [port]):
+    text = example("haproxy.cfg", gateway_ports).replace("bind :8080", f"bind 127.0.0.1:{port}")
+    with tempfile.TemporaryDirectory(prefix="fofoca-haproxy.") as directory:
+        (Path(directory) / "haproxy.cfg").write_text(text)
+        async with running([command, "-db", "-q", "-f", f"{directory}/haproxy.cfg"], [port]):
             yield port
 
 
 @asynccontextmanager
-async def caddy(*doors: int) -> AsyncIterator[int]:
+async def caddy(*gateway_ports: int) -> AsyncIterator[int]:
     """Run the example in front of a door, with certificates of its own making; yields its port for TLS."""
     command = program("caddy")
     port, plain = free_ports(2)
-    text = example("Caddyfile", doors).replace("\ttls {", "\ttls internal {")
-    own = f"admin off\nhttp_port {plain}\nhttps_port {port}\nskip_install_trust\nauto_https disable_redirects\n"
-    with tempfile.TemporaryDirectory(prefix="fofoca-caddy.") as folder:
-        (Path(folder) / "Caddyfile").write_text(text.replace("{\n", "{\n" + own, 1))
-        whole = ["env", f"XDG_DATA_HOME={folder}", f"HOME={folder}", command, "run", "--config", f"{folder}/Caddyfile"]
-        async with running(whole, [port]):
+    text = example("Caddyfile", gateway_ports).replace("\ttls {", "\ttls internal {")
+    global_options = (
+        f"admin off\nhttp_port {plain}\nhttps_port {port}\nskip_install_trust\nauto_https disable_redirects\n"
+    )
+    with tempfile.TemporaryDirectory(prefix="fofoca-caddy.") as directory:
+        (Path(directory) / "Caddyfile").write_text(text.replace("{\n", "{\n" + global_options, 1))
+        argv = [
+            "env",
+            f"XDG_DATA_HOME={directory}",
+            f"HOME={directory}",
+            command,
+            "run",
+            "--config",
+            f"{directory}/Caddyfile",
+        ]
+        async with running(argv, [port]):
             yield port
 
 
 @asynccontextmanager
-async def traefik(*doors: int) -> AsyncIterator[int]:
+async def traefik(*gateway_ports: int) -> AsyncIterator[int]:
     """Run the example in front of a door; yields its port."""
     command = program("traefik")
     (port,) = free_ports(1)
-    text = example("traefik.yml", doors)
-    with tempfile.TemporaryDirectory(prefix="fofoca-traefik.") as folder:
-        (Path(folder) / "fofoca.yml").write_text(text)
-        options = [f"--entryPoints.web.address=127.0.0.1:{port}", f"--providers.file.filename={folder}/fofoca.yml"]
+    text = example("traefik.yml", gateway_ports)
+    with tempfile.TemporaryDirectory(prefix="fofoca-traefik.") as directory:
+        (Path(directory) / "fofoca.yml").write_text(text)
+        options = [f"--entryPoints.web.address=127.0.0.1:{port}", f"--providers.file.filename={directory}/fofoca.yml"]
         async with running([command, *options], [port]):
             with trio.fail_after(PATIENCE_S):  # it listens before it has read its routes
                 while b"page not found" in (await get(port, host="other.example")).content:
@@ -167,100 +183,102 @@ async def traefik(*doors: int) -> AsyncIterator[int]:
 
 async def get(port: int, path: str = "/", host: str = HOST, **more: object) -> httpx.Response:
     async with httpx.AsyncClient(timeout=PATIENCE_S, trust_env=False) as client:
-        headers = {"Host": host, **WORDS}
+        headers = {"Host": host, **SPOOFED_HEADERS}
         return await client.request("GET", f"http://127.0.0.1:{port}{path}", headers=headers, **more)  # type: ignore[arg-type]
 
 
 async def visit(port: int, host: str, path: str = "/a?b=c") -> httpx.Response:
     """Ask by TLS, whoever vouches for the certificate."""
     async with httpx.AsyncClient(timeout=PATIENCE_S, trust_env=False, verify=False) as client:
-        request = client.build_request("GET", f"https://127.0.0.1:{port}{path}", headers={"Host": host, **WORDS})
+        request = client.build_request(
+            "GET", f"https://127.0.0.1:{port}{path}", headers={"Host": host, **SPOOFED_HEADERS}
+        )
         request.extensions["sni_hostname"] = host
         return await client.send(request)
 
 
 @asynccontextmanager
-async def platform(**settings: object) -> AsyncIterator[tuple[RunningDoor, Backend]]:
+async def platform(**settings: object) -> AsyncIterator[tuple[RunningGateway, Backend]]:
     """A door whose front end is this host, and an application that is asleep."""
     sites = MemorySites(start_s=0.3)
-    async with backend() as behind, door(sites, front_ends=("127.0.0.1/32",), **settings) as front:
-        sites.ports[KEY] = behind.port
-        yield front, behind
+    async with backend() as application, run_gateway(sites, front_ends=("127.0.0.1/32",), **settings) as gateway:
+        sites.ports[KEY] = application.port
+        yield gateway, application
 
 
-async def forwards(port: int, front: RunningDoor, behind: Backend) -> None:
+async def assert_forwards(port: int, gateway: RunningGateway, application: Backend) -> None:
     """A visitor's request through a front end starts the site that the front end says, and no other."""
     cold = await get(port, "/a?b=c")
     assert (cold.status_code, cold.headers["x-fofoca-cold-start"]) == (200, "1")
     assert cold.json()["target"] == "/a?b=c"
-    seen = behind.headers()
+    seen = application.headers()
     assert (seen["x-forwarded-for"], seen["x-forwarded-host"]) == ("127.0.0.1, 127.0.0.1", HOST)
     warm = await get(port, content=b"x" * 300_000)
     assert (warm.status_code, warm.json()["bytes"]) == (200, 300_000)
     assert "x-fofoca-cold-start" not in warm.headers
-    assert list(front.sites.views) == [KEY]
+    assert list(gateway.sites.views) == [KEY]
     assert "x-backend-address" not in warm.headers
     unknown = await get(port, host="other.example")
     assert unknown.status_code == 404
     assert unknown.headers["content-type"] == "application/problem+json"
 
 
-async def test_nginx_sends_requests_through_the_door() -> None:
-    async with platform() as (front, behind), nginx(front.port) as (port, _, _):
-        await forwards(port, front, behind)
+async def test_nginx_forwards_requests_to_gateway() -> None:
+    async with platform() as (gateway, application), nginx(gateway.port) as (port, _, _):
+        await assert_forwards(port, gateway, application)
 
 
-async def test_nginx_ends_tls_with_each_sites_own_certificate() -> None:
-    async with platform() as (front, behind), nginx(front.port) as (_, _, port):
+async def test_nginx_terminates_tls_with_per_site_certificate() -> None:
+    async with platform() as (gateway, application), nginx(gateway.port) as (_, _, port):
         assert (await visit(port, HOST)).status_code == 200
-        assert behind.headers()["x-forwarded-proto"] == "https"
+        assert application.headers()["x-forwarded-proto"] == "https"
         with pytest.raises(httpx.ConnectError):
             await visit(port, "other.example")
 
 
-async def test_haproxy_sends_requests_through_the_door() -> None:
-    async with platform() as (front, behind), haproxy(front.port) as port:
-        await forwards(port, front, behind)
+async def test_haproxy_forwards_requests_to_gateway() -> None:
+    async with platform() as (gateway, application), haproxy(gateway.port) as port:
+        await assert_forwards(port, gateway, application)
 
 
-async def test_traefik_sends_requests_through_the_door() -> None:
-    async with platform() as (front, behind), traefik(front.port) as port:
-        await forwards(port, front, behind)
+async def test_traefik_forwards_requests_to_gateway() -> None:
+    async with platform() as (gateway, application), traefik(gateway.port) as port:
+        await assert_forwards(port, gateway, application)
 
 
-async def test_caddy_gets_certificates_for_sites_alone_and_sends_requests_through_the_door() -> None:
-    async with platform() as (front, behind), caddy(front.port) as port:
+async def test_caddy_gets_certificates_only_for_sites_and_forwards_to_gateway() -> None:
+    async with platform() as (gateway, application), caddy(gateway.port) as port:
         with pytest.raises(httpx.ConnectError):
             await visit(port, HOST)
-        front.sites.add(KEY, HOST, behind.port, "asleep")
-        answered = await visit(port, HOST)
-        assert (answered.status_code, answered.headers["x-fofoca-cold-start"]) == (200, "1")
-        assert answered.json()["target"] == "/a?b=c"
-        assert behind.headers()["x-forwarded-proto"] == "https"
-        assert list(front.sites.views) == [KEY]
+        gateway.sites.add(KEY, HOST, application.port, "asleep")
+        response = await visit(port, HOST)
+        assert (response.status_code, response.headers["x-fofoca-cold-start"]) == (200, "1")
+        assert response.json()["target"] == "/a?b=c"
+        assert application.headers()["x-forwarded-proto"] == "https"
+        assert list(gateway.sites.views) == [KEY]
 
 
-async def test_nginx_asks_the_door_and_proxies_by_itself() -> None:
-    async with platform() as (front, behind), nginx(front.port) as (_, port, _):
-        answered = await get(port, "/a?b=c", content=b"x" * 300_000)
-        assert answered.status_code == 200
-        assert (answered.json()["target"], answered.json()["bytes"]) == ("/a?b=c", 300_000)
+async def test_nginx_looks_up_address_at_gateway_and_proxies_directly() -> None:
+    async with platform() as (gateway, application), nginx(gateway.port) as (_, port, _):
+        response = await get(port, "/a?b=c", content=b"x" * 300_000)
+        assert response.status_code == 200
+        assert (response.json()["target"], response.json()["bytes"]) == ("/a?b=c", 300_000)
         # The request itself did not go through the door, the question did.
-        assert not {"via", "x-fofoca-door", "x-fofoca-token", *HEADERS} & set(behind.headers())
-        assert front.counts.answered == 1
-        assert list(front.sites.views) == [KEY]
+        assert not {"via", "x-fofoca-door", "x-fofoca-token", *HEADERS} & set(application.headers())
+        assert gateway.counts.answered == 1
+        assert list(gateway.sites.views) == [KEY]
 
 
-async def test_nginx_passes_on_what_the_door_refuses_when_asked() -> None:
-    async with platform(hold_s=0.0) as (front, _), nginx(front.port) as (_, port, _):
+async def test_nginx_relays_gateway_errors_from_address_lookup() -> None:
+    async with platform(hold_s=0.0) as (gateway, _), nginx(gateway.port) as (_, port, _):
         unknown = await get(port, host="other.example", content=b"x" * 300_000)
         assert (unknown.status_code, unknown.json()["type"]) == (404, "urn:fofoca:problem:unknown-host")
-        front.sites.start_s = 60.0
-        answered = await get(port)
-        assert (answered.status_code, answered.headers["retry-after"]) == (503, "2")
+        gateway.sites.start_s = 60.0
+        response = await get(port)
+        assert (response.status_code, response.headers["retry-after"]) == (503, "2")
 
 
-async def talks_by_websocket(port: int, quiet_s: float = 0.0) -> None:
+async def assert_websocket_works(port: int, quiet_s: float = 0.0) -> None:
     client = RawClient(await trio.open_tcp_stream("127.0.0.1", port))
     await client.send(
         f"GET /chat HTTP/1.1\r\nHost: {HOST}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
@@ -286,31 +304,31 @@ async def upgraded(_: Backend, __: h11.Connection, stream: trio.SocketStream) ->
     raise trio.BrokenResourceError
 
 
-async def test_websockets_pass_haproxy_and_the_door() -> None:
-    async with platform() as (front, behind), haproxy(front.port) as port:
-        behind.answering = upgraded
-        await talks_by_websocket(port)
+async def test_websockets_pass_through_haproxy_and_gateway() -> None:
+    async with platform() as (gateway, application), haproxy(gateway.port) as port:
+        application.responder = upgraded
+        await assert_websocket_works(port)
 
 
-async def test_websockets_pass_nginx_and_may_be_quiet_for_longer_than_a_request() -> None:
-    async with platform() as (front, behind), nginx(front.port, read_timeout="1s") as ports:
-        behind.answering = upgraded
+async def test_websockets_through_nginx_may_idle_longer_than_read_timeout() -> None:
+    async with platform() as (gateway, application), nginx(gateway.port, read_timeout="1s") as ports:
+        application.responder = upgraded
         async with trio.open_nursery() as nursery:
             for port in ports[:2]:
-                nursery.start_soon(talks_by_websocket, port, 1.5)
+                nursery.start_soon(assert_websocket_works, port, 1.5)
 
 
-async def test_an_answer_with_a_large_head_passes_nginx() -> None:
+async def test_response_with_large_headers_passes_through_nginx() -> None:
     """One that does not would count as the door's failure, and end all sites for a while."""
 
     async def large(_: Backend, connection: h11.Connection, stream: trio.SocketStream) -> None:
-        await answer(connection, stream, b"{}", X_Large="x" * 60_000)
+        await send_response(connection, stream, b"{}", X_Large="x" * 60_000)
 
-    async with platform() as (front, behind), nginx(front.port) as (forward, asking, _):
-        behind.answering = large
-        for port in (forward, asking):
-            answered = await get(port)
-            assert (answered.status_code, len(answered.headers["x-large"])) == (200, 60_000)
+    async with platform() as (gateway, application), nginx(gateway.port) as (forward, lookup, _):
+        application.responder = large
+        for port in (forward, lookup):
+            response = await get(port)
+            assert (response.status_code, len(response.headers["x-large"])) == (200, 60_000)
 
 
 OK = b"HTTP/1.1 200 OK\r\nConnection: close\r\n"
@@ -336,38 +354,38 @@ async def hostile(stream: trio.SocketStream) -> None:
 
 
 @asynccontextmanager
-async def front_end(name: str, *doors: int) -> AsyncIterator[int]:
+async def reverse_proxy(name: str, *gateway_ports: int) -> AsyncIterator[int]:
     """Run an example; yields the port where it sends requests through the doors."""
     if name == "nginx":
-        async with nginx(*doors, read_timeout="1s") as (port, _, _):
+        async with nginx(*gateway_ports, read_timeout="1s") as (port, _, _):
             yield port
     else:
-        async with {"haproxy": haproxy, "traefik": traefik, "caddy": caddy}[name](*doors) as port:
+        async with {"haproxy": haproxy, "traefik": traefik, "caddy": caddy}[name](*gateway_ports) as port:
             yield port
 
 
 @pytest.mark.parametrize("name", ["nginx", "haproxy", "traefik", "caddy"])
-async def test_no_hostile_page_no_dying_application_and_no_lost_door_takes_other_sites_down(name: str) -> None:
+async def test_hostile_site_or_failed_gateway_does_not_take_other_sites_down(name: str) -> None:
     async def status(host: str, path: str = "/") -> int:
         return (await (visit(port, host, path) if name == "caddy" else get(port, path, host))).status_code
 
     async with (
-        platform() as (front, behind),
-        door(front.sites, front_ends=("127.0.0.1/32",)) as second,
+        platform() as (gateway, application),
+        run_gateway(gateway.sites, front_ends=("127.0.0.1/32",)) as second,
         scripted(hostile) as bad,
-        front_end(name, front.port, second.port) as port,
+        reverse_proxy(name, gateway.port, second.port) as port,
     ):
-        front.sites.add(KEY, HOST, behind.port)
-        front.sites.add("b:u:evil:1", "evil.example", bad)
+        gateway.sites.add(KEY, HOST, application.port)
+        gateway.sites.add("b:u:evil:1", "evil.example", bad)
         for path in HOSTILE:
             with suppress(httpx.TransportError):  # its own visitor may get anything
                 await status("evil.example", path)
             assert [await status(HOST) for _ in range(2)] == [200] * 2, path
-        front.scope.cancel()
+        gateway.scope.cancel()
         assert [await status(HOST) for _ in range(6)] == [200] * 6
 
 
-def test_the_examples_are_sound_as_they_are() -> None:
+def test_unmodified_haproxy_example_is_valid() -> None:
     """What a user copies is what these programs take, but for addresses."""
     checked = subprocess.run(
         [program("haproxy"), "-c", "-f", str(EXAMPLES / "haproxy.cfg")], capture_output=True, text=True, check=False
@@ -376,7 +394,7 @@ def test_the_examples_are_sound_as_they_are() -> None:
     assert "[WARNING]" not in checked.stderr
 
 
-async def test_every_word_of_the_door_is_said_or_emptied() -> None:
+async def test_examples_set_or_clear_every_gateway_control_header() -> None:
     """A new header of a wish must not be one that visitors can send through the examples."""
     nginx_text = (EXAMPLES / "fofoca-words.conf").read_text().lower()
     haproxy_text = (EXAMPLES / "haproxy.cfg").read_text()

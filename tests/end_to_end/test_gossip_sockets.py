@@ -118,7 +118,7 @@ class Fabric:
     def plug(self, number: int) -> None:
         sh("ip", "-n", self.hub, "link", "set", f"p{number}", "up")
 
-    def lose(self, percent: int) -> None:
+    def drop_packets(self, percent: int) -> None:
         for agent in self.agents:
             rule = f"add rule inet ff in meta l4proto udp numgen random mod 100 < {percent} drop"
             run = ("ip", "netns", "exec", self.namespace(agent.number), "nft")
@@ -126,7 +126,7 @@ class Fabric:
             sh(*run, "add chain inet ff in { type filter hook input priority 0 ; }")
             sh(*run, rule)
 
-    def stop_losing(self) -> None:
+    def stop_dropping_packets(self) -> None:
         for agent in self.agents:
             sh("ip", "netns", "exec", self.namespace(agent.number), "nft", "delete table inet ff")
 
@@ -136,7 +136,7 @@ class Fabric:
         for space in [self.hub, *(self.namespace(agent.number) for agent in self.agents)]:
             subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=30, check=False)
 
-    def believe(self, about: int, state: str, within_s: float) -> float:
+    def wait_for_state(self, about: int, state: str, within_s: float) -> float:
         """Wait until every other running agent believes it; return how long that took."""
         witnesses = [agent for agent in self.agents if agent.number != about and agent.process is not None]
         name = self.agents[about].name
@@ -145,10 +145,10 @@ class Fabric:
         )
 
 
-def wait_until(condition: Callable[[], bool], within_s: float, what: str) -> float:
+def wait_until(condition: Callable[[], bool], within_s: float, description: str) -> float:
     started_s = time.monotonic()
     while not condition():
-        assert time.monotonic() - started_s < within_s, f"not within {within_s} s: {what}"
+        assert time.monotonic() - started_s < within_s, f"not within {within_s} s: {description}"
         time.sleep(0.02)
     return time.monotonic() - started_s
 
@@ -168,26 +168,26 @@ def fabric() -> Iterator[Fabric]:
 @pytest.mark.root
 @pytest.mark.slow
 @needs_namespaces
-def test_five_agents_live_through_loss_cut_heal_kill_and_restart(fabric: Fabric) -> None:
+def test_five_agents_survive_packet_loss_partition_kill_and_restart(fabric: Fabric) -> None:
     agents = fabric.agents
     for number in range(COUNT):
-        fabric.believe(number, "alive", 30)
-    fabric.lose(20)
+        fabric.wait_for_state(number, "alive", 30)
+    fabric.drop_packets(20)
     agents[1].tag("load", "42")
     wait_until(lambda: all(a.tags.get("n1", {}).get("load") == "42" for a in agents if a.number != 1), 10, "tag")
     time.sleep(5)
     assert not [death for agent in agents for death in agent.deaths], "loss of a fifth kills nobody"
-    fabric.stop_losing()
+    fabric.stop_dropping_packets()
     fabric.unplug(2)
-    fabric.believe(2, "dead", 20)
+    fabric.wait_for_state(2, "dead", 20)
     agents[3].tag("load", "43")
     fabric.plug(2)
-    fabric.believe(2, "alive", 40)
+    fabric.wait_for_state(2, "alive", 40)
     wait_until(lambda: agents[2].tags.get("n3", {}).get("load") == "43", 20, "what it missed")
     agents[4].kill()
-    fabric.believe(4, "dead", 10)
+    fabric.wait_for_state(4, "dead", 10)
     agents[4].start()
-    fabric.believe(4, "alive", 20)
+    fabric.wait_for_state(4, "alive", 20)
 
 
 # -- one process, loopback
@@ -197,11 +197,11 @@ def settings(name: str, seeds: tuple[tuple[str, int], ...] = (), directory: Path
     return GossipSettings(name, "127.0.0.1", 0, KEY, seeds=seeds, data_directory=directory)
 
 
-async def test_services_meet_tell_and_notice_a_refused_port() -> None:
+async def test_services_join_share_state_and_detect_refused_port() -> None:
     first = GossipService(settings("a"))
-    heard: list[StateChanged] = []
+    state_changes: list[StateChanged] = []
     changes: list[MemberChanged] = []
-    first.subscribe(changes.append, heard.append)
+    first.subscribe(changes.append, state_changes.append)
     async with trio.open_nursery() as nursery:
         await nursery.start(first.run)
         others = [GossipService(settings(name, (first.address,))) for name in ("b", "c")]
@@ -225,7 +225,7 @@ async def test_services_meet_tell_and_notice_a_refused_port() -> None:
         with trio.fail_after(10):
             while not any(change.new == Status.DOWN for change in changes):
                 await trio.sleep(0.02)
-        assert StateChanged("d", "load", b"7") in heard
+        assert StateChanged("d", "load", b"7") in state_changes
         document = {member["name"]: member for member in first.document()}
         assert document["d"]["state"] == "down"
         assert first.counters["packets_bad"] == 0
@@ -234,7 +234,7 @@ async def test_services_meet_tell_and_notice_a_refused_port() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_lives_and_peers_are_remembered_in_one_file(tmp_path: Path) -> None:
+async def test_boot_epoch_and_peers_are_persisted_in_one_file(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         first = GossipService(settings("a", directory=tmp_path))
         await nursery.start(first.run)
@@ -249,9 +249,9 @@ async def test_lives_and_peers_are_remembered_in_one_file(tmp_path: Path) -> Non
                 first._save_due.set()
                 await trio.sleep(0.05)
         nursery.cancel_scope.cancel()
-    kept = json.loads((tmp_path / FILE_NAME).read_bytes())
-    kept["boot_epoch"] = 2**40
-    (tmp_path / FILE_NAME).write_text(json.dumps(kept))
+    saved = json.loads((tmp_path / FILE_NAME).read_bytes())
+    saved["boot_epoch"] = 2**40
+    (tmp_path / FILE_NAME).write_text(json.dumps(saved))
     async with trio.open_nursery() as nursery:
         again = GossipService(settings("a", directory=tmp_path))
         await nursery.start(again.run)
@@ -266,28 +266,28 @@ async def test_lives_and_peers_are_remembered_in_one_file(tmp_path: Path) -> Non
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_memory_starts_above_what_others_know_of_its_name(tmp_path: Path) -> None:
+async def test_node_without_saved_state_starts_above_boot_epoch_known_to_peers(tmp_path: Path) -> None:
     """Its clock was ahead at its last start, then set right, and its directory is lost: all heed the new life."""
     ahead = int(time.time()) + 3600
     (tmp_path / FILE_NAME).write_text(json.dumps({"name": "a", "boot_epoch": ahead, "peers": []}))
     async with trio.open_nursery() as nursery:
         other = GossipService(settings("b"))
         await nursery.start(other.run)
-        async with trio.open_nursery() as first_life:
+        async with trio.open_nursery() as first_run:
             first = GossipService(settings("a", (other.address,), tmp_path))
-            await first_life.start(first.run)
+            await first_run.start(first.run)
             with trio.fail_after(20):
                 while len(other.members()) < 2:
                     await trio.sleep(0.02)
-            first_life.cancel_scope.cancel()
+            first_run.cancel_scope.cancel()
         again = GossipService(settings("a", (other.address,)))
-        assert (await again.ask_about("a")).boot_epoch == ahead + 1
+        assert (await again.query_name("a")).boot_epoch == ahead + 1
         await nursery.start(again.run)
         assert again.boot_epoch == ahead + 2
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_can_not_write_down_its_life_is_in_its_cluster_all_the_same(tmp_path: Path) -> None:
+async def test_node_that_cannot_persist_boot_epoch_still_joins(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         first = GossipService(settings("a", directory=tmp_path / "missing"))
         await nursery.start(first.run)
@@ -304,7 +304,7 @@ async def test_a_node_that_can_not_write_down_its_life_is_in_its_cluster_all_the
         nursery.cancel_scope.cancel()
 
 
-async def test_garbage_on_both_ports_is_counted_and_nothing_more() -> None:
+async def test_garbage_on_both_ports_is_only_counted() -> None:
     async with trio.open_nursery() as nursery:
         service = GossipService(settings("a"))
         address = await nursery.start(service.run)
@@ -335,7 +335,7 @@ async def test_garbage_on_both_ports_is_counted_and_nothing_more() -> None:
         ({"name": "a b"}, "name"),
     ],
 )
-def test_settings_that_would_be_unsafe_or_useless_are_refused_by_name(changes: dict[str, object], field: str) -> None:
+def test_unsafe_or_unusable_settings_are_rejected_by_field_name(changes: dict[str, object], field: str) -> None:
     good: dict[str, object] = {"name": "a", "host": "127.0.0.1", "port": 0, "cluster_key": KEY}
     with pytest.raises(InvalidConfig, match=f"^{field}:"):
         GossipSettings(**{**good, **changes})  # type: ignore[arg-type]

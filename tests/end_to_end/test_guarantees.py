@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.end_to_end.agents import CPU_MILLI, Agents, runs
+from tests.end_to_end.agents import CPU_MILLI, Agents, is_running
 from tests.end_to_end.command_line import eventually
 
 pytestmark = [pytest.mark.slow]
@@ -43,7 +43,7 @@ def healed(request: pytest.FixtureRequest) -> Iterator[None]:
             if node.returncode is not None:
                 node.start()
             node.signal(signal.SIGCONT)
-        agents.whole()
+        agents.round_up()
         for node in agents.nodes.values():
             for job in node.get("/v1/jobs"):
                 if job["state"] in ("pending", "running"):
@@ -69,18 +69,18 @@ def running(cluster: Agents, job_id: int, attempt: int = 1) -> dict[str, Any]:
     return running
 
 
-def test_1_an_acknowledged_job_survives_kill_9_of_its_home_at_any_moment(tmp_path: Path) -> None:
+def test_1_acknowledged_job_survives_sigkill_of_home_at_any_time(tmp_path: Path) -> None:
     rng = random.Random(SEED)
     agents = Agents(tmp_path, 1)
     home, acknowledged = agents["n1"], list[int]()
     try:
         agents.start()
         for round_ in range(8):
-            ended = threading.Event()
+            stopped = threading.Event()
 
-            def submit_until_it_dies(ended: threading.Event = ended) -> None:
+            def submit_until_it_dies(stopped: threading.Event = stopped) -> None:
                 try:
-                    while not ended.is_set():
+                    while not stopped.is_set():
                         acknowledged.append(home.submit(argv=["true"]))
                 except OSError:
                     pass  # killed: what was not answered was not promised
@@ -89,10 +89,10 @@ def test_1_an_acknowledged_job_survives_kill_9_of_its_home_at_any_moment(tmp_pat
             submitter.start()
             time.sleep(rng.uniform(0.0, 0.15))
             home.kill()
-            ended.set()
+            stopped.set()
             submitter.join()
             home.start()
-            eventually("the home is back", home.answers)
+            eventually("the home is back", home.is_responding)
             known = {job["id"] for job in home.get("/v1/jobs")}
             assert known >= set(acknowledged), f"seed {SEED}, round {round_}"
         assert len(acknowledged) == len(set(acknowledged)), "ids are never given twice"
@@ -103,7 +103,7 @@ def test_1_an_acknowledged_job_survives_kill_9_of_its_home_at_any_moment(tmp_pat
 
 
 @pytest.mark.parametrize("ends_by_itself", [False, True])
-def test_2_an_outdated_attempt_is_stopped_and_its_result_not_taken(
+def test_2_outdated_attempt_is_stopped_and_its_result_ignored(
     ends_by_itself: bool, cluster: Agents, tmp_path: Path
 ) -> None:
     line = f"echo $$ > {tmp_path}/pid.$FOFOCA_ATTEMPT; "
@@ -115,13 +115,13 @@ def test_2_an_outdated_attempt_is_stopped_and_its_result_not_taken(
     lost.signal(signal.SIGSTOP)
     new = running(cluster, job_id, attempt=2)
     assert new["node"] != old["node"]
-    assert runs(old_pid), "nobody could tell it to stop so far"
+    assert is_running(old_pid), "nobody could tell it to stop so far"
     if ends_by_itself:
         (tmp_path / "go.1").touch()
-        eventually("the old attempt ends", lambda: not runs(old_pid))
+        eventually("the old attempt ends", lambda: not is_running(old_pid))
     lost.signal(signal.SIGCONT)
-    eventually("the old attempt is stopped", lambda: not runs(old_pid), 30)
-    cluster.whole()
+    eventually("the old attempt is stopped", lambda: not is_running(old_pid), 30)
+    cluster.round_up()
     time.sleep(1.0)
     assert running(cluster, job_id, attempt=2)["node"] == new["node"]
     (tmp_path / "go.2").touch()
@@ -129,7 +129,7 @@ def test_2_an_outdated_attempt_is_stopped_and_its_result_not_taken(
     assert (task["state"], task["attempt"], task["exit_code"], task["node"]) == ("succeeded", 2, 0, new["node"])
 
 
-def test_3_committed_never_passes_permitted_whoever_submits(cluster: Agents) -> None:
+def test_3_committed_never_exceeds_permitted_under_concurrent_submission(cluster: Agents) -> None:
     accepted: list[int] = []
 
     def burst(name: str) -> None:
@@ -142,16 +142,16 @@ def test_3_committed_never_passes_permitted_whoever_submits(cluster: Agents) -> 
     highest = 0
     while any(thread.is_alive() for thread in threads) or unfinished(cluster):
         for name, node in cluster.nodes.items():
-            (own,) = [each for each in node.get("/v1/nodes") if each["name"] == name]
+            (local,) = [each for each in node.get("/v1/nodes") if each["name"] == name]
             for amount in ("cpu_milli", "memory_bytes"):
-                assert own["committed"][amount] <= own["allocatable"][amount], own
-            highest = max(highest, own["committed"]["cpu_milli"])
+                assert local["committed"][amount] <= local["allocatable"][amount], local
+            highest = max(highest, local["committed"]["cpu_milli"])
     assert len(accepted) == 45
     assert highest == CPU_MILLI // 300 * 300, "the burst did fill nodes"
     assert {cluster["n1"].task(job_id)["state"] for job_id in accepted} == {"succeeded"}
 
 
-def test_4_any_node_answers_for_any_job_and_only_its_home_keeps_it(cluster: Agents) -> None:
+def test_4_any_node_serves_any_job_and_only_its_home_stores_it(cluster: Agents) -> None:
     job_ids = {name: node.submit(argv=["true"]) for name, node in cluster.nodes.items()}
     for home, job_id in job_ids.items():
         for node in cluster.nodes.values():
@@ -163,7 +163,7 @@ def test_4_any_node_answers_for_any_job_and_only_its_home_keeps_it(cluster: Agen
         cluster["n1"].task(job_ids["n3"])
 
 
-def test_5_the_others_go_on_when_the_leader_dies(cluster: Agents, tmp_path: Path) -> None:
+def test_5_scheduling_continues_when_queue_leader_dies(cluster: Agents, tmp_path: Path) -> None:
     full = [
         cluster["n2"].submit(argv=shell(waits_for(tmp_path / "go")), cpu_milli=900, constraints=["part=work"])
         for _ in range(2)
@@ -179,7 +179,7 @@ def test_5_the_others_go_on_when_the_leader_dies(cluster: Agents, tmp_path: Path
     assert cluster["n2"].wait(cluster["n2"].submit(argv=["true"]))["state"] == "succeeded"
 
 
-def test_6_containers_outlive_their_agent_and_exit_codes_are_reported(cluster: Agents, tmp_path: Path) -> None:
+def test_6_containers_outlive_agent_and_exit_codes_are_reported(cluster: Agents, tmp_path: Path) -> None:
     lines = {
         "ends": f"echo $$ > {tmp_path}/ends; {waits_for(tmp_path / 'go.ends', 9)}",
         "lasts": f"echo $$ > {tmp_path}/lasts; {waits_for(tmp_path / 'go.lasts', 0)}",
@@ -192,20 +192,20 @@ def test_6_containers_outlive_their_agent_and_exit_codes_are_reported(cluster: A
         running(cluster, job_id)
     pids = {name: int(eventually("its process", lambda name=name: read(tmp_path / name))) for name in lines}
     cluster["n2"].kill()
-    assert all(map(runs, pids.values()))
+    assert all(map(is_running, pids.values()))
     (tmp_path / "go.ends").touch()
-    eventually("one ends without an agent", lambda: not runs(pids["ends"]))
+    eventually("one ends without an agent", lambda: not is_running(pids["ends"]))
     cluster["n2"].start()
     task = cluster["n1"].wait(ids["ends"], 40)
     assert (task["state"], task["exit_code"], task["attempt"]) == ("failed", 9, 1)
-    assert runs(pids["lasts"])
+    assert is_running(pids["lasts"])
     assert running(cluster, ids["lasts"])["node"] == "n2"
     (tmp_path / "go.lasts").touch()
     task = cluster["n1"].wait(ids["lasts"])
     assert (task["state"], task["attempt"]) == ("succeeded", 1)
 
 
-def test_6_an_orderly_stop_is_quick_and_leaves_containers_alone(cluster: Agents, tmp_path: Path) -> None:
+def test_6_graceful_shutdown_is_quick_and_leaves_containers_running(cluster: Agents, tmp_path: Path) -> None:
     line = f"echo $$ > {tmp_path}/pid; {waits_for(tmp_path / 'go')}"
     job_id = cluster["n1"].submit(argv=shell(line), constraints=["node=n3"])
     running(cluster, job_id)
@@ -213,14 +213,14 @@ def test_6_an_orderly_stop_is_quick_and_leaves_containers_alone(cluster: Agents,
     cluster["n3"].signal(signal.SIGTERM)
     eventually("the agent stops", lambda: cluster["n3"].returncode is not None, 5)
     assert cluster["n3"].returncode == 0
-    assert runs(pid)
+    assert is_running(pid)
     cluster["n3"].start()
     (tmp_path / "go").touch()
     task = cluster["n1"].wait(job_id, 40)
     assert (task["state"], task["attempt"]) == ("succeeded", 1)
 
 
-def test_7_a_waiting_task_names_its_dimension_and_how_many_nodes(cluster: Agents) -> None:
+def test_7_pending_task_reports_insufficient_resource_and_node_count(cluster: Agents) -> None:
     for body, dimension in (({"cpu_milli": 50_000}, "cpu"), ({"memory_bytes": 1 << 40}, "memory")):
         job_id = cluster["n2"].submit(argv=["true"], **body)
         for node in cluster.nodes.values():
@@ -229,16 +229,16 @@ def test_7_a_waiting_task_names_its_dimension_and_how_many_nodes(cluster: Agents
             assert "3 of 3 nodes" in reason
 
 
-def test_a_node_whose_clock_is_an_hour_ahead_gets_no_work_until_it_is_right(tmp_path: Path) -> None:
-    cluster = Agents(tmp_path, 3, WORKERS, sealed=True)  # seals are what refuses calls of another time
+def test_node_with_clock_an_hour_ahead_gets_no_work_until_corrected(tmp_path: Path) -> None:
+    cluster = Agents(tmp_path, 3, WORKERS, encrypted=True)  # seals are what refuses calls of another time
     ahead = "import time\nright = time.time\ntime.time = lambda: right() + 3600\n"
     (tmp_path / "sitecustomize.py").write_text(ahead)
     try:
         cluster.start()
-        wrong = cluster["n2"]
-        wrong.kill()
-        wrong.environment = {"PYTHONPATH": str(tmp_path)}
-        wrong.start()
+        skewed = cluster["n2"]
+        skewed.kill()
+        skewed.environment = {"PYTHONPATH": str(tmp_path)}
+        skewed.start()
         at_once = [cluster["n1"].submit(argv=["true"], constraints=["part=work"]) for _ in range(3)]
         # Clocks are told in whole seconds and seem as old as their reports: it is only about an hour.
         eventually("others know", lambda: re.search(r"clock is 3[56]\d\d s", cluster["n1"].node("n2")["trouble"]), 60)
@@ -246,9 +246,9 @@ def test_a_node_whose_clock_is_an_hour_ahead_gets_no_work_until_it_is_right(tmp_
             assert cluster["n1"].wait(job_id)["node"] == "n3"
         waits = cluster["n1"].submit(argv=["true"], constraints=["node=n2"])
         eventually("it says why", lambda: "clock" in cluster["n1"].get(f"/v1/jobs/{waits}/explain")["summary"])
-        wrong.kill()
-        wrong.environment = {}
-        wrong.start()
+        skewed.kill()
+        skewed.environment = {}
+        skewed.start()
         assert cluster["n1"].wait(waits, 60)["state"] == "succeeded"
     finally:
         cluster.end()

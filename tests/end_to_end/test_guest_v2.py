@@ -36,7 +36,7 @@ LABS = (
     "not process",
 )
 """Whole agents, with containers."""
-DEATHS = (
+CRASHES = (
     "tests/end_to_end/test_host_restart.py",
     "tests/end_to_end/test_full_disk.py",
     "tests/end_to_end/test_census.py",
@@ -55,27 +55,27 @@ pytestmark = [
 ]
 
 
-def test_the_limits_of_containers_hold_on_pure_v2() -> None:
-    in_guest(SHORT)
+def test_container_limits_hold_on_cgroup_v2() -> None:
+    run_in_guest(SHORT)
 
 
-def test_labs_of_agents_run_on_pure_v2() -> None:
-    in_guest(LABS)
+def test_labs_run_on_cgroup_v2() -> None:
+    run_in_guest(LABS)
 
 
-def test_networks_of_containers_hold_on_pure_v2() -> None:
-    in_guest(NETWORKS)
+def test_container_networks_work_on_cgroup_v2() -> None:
+    run_in_guest(NETWORKS)
 
 
-def test_agents_and_hosts_may_die_on_pure_v2() -> None:
-    in_guest(DEATHS)
+def test_agent_and_host_failures_are_handled_on_cgroup_v2() -> None:
+    run_in_guest(CRASHES)
 
 
-def test_all_else_that_containers_promise_holds_on_pure_v2() -> None:
-    in_guest(REST)
+def test_other_container_guarantees_hold_on_cgroup_v2() -> None:
+    run_in_guest(REST)
 
 
-def in_guest(tests: tuple[str, ...]) -> None:
+def run_in_guest(tests: tuple[str, ...]) -> None:
     environment = {**os.environ, "PYTHON": sys.executable}
     command = [str(ROOT / "tools" / "guest-v2"), "run", *tests]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.end_to_end.command_line import CommandLine, eventually, remains_of
+from tests.end_to_end.command_line import CommandLine, eventually, lab_leftovers
 
 pytestmark = [
     pytest.mark.slow,
@@ -19,7 +19,7 @@ pytestmark = [
 ]
 JOBS = 500
 SMALL = ("--cpu", "100m", "--memory", "16M")
-MANY_S = 300.0
+BULK_TIMEOUT_S = 300.0
 SUBMIT = f"""
 from node.cli.connect import agents
 for _ in range({JOBS}):
@@ -30,18 +30,18 @@ for _ in range({JOBS}):
 
 @pytest.fixture(autouse=True)
 def nothing_before_and_after(fofoca: CommandLine) -> Iterator[None]:
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
     yield
     fofoca("lab", "down", timeout_s=120)
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
 
 
 def cluster(fofoca: CommandLine) -> dict[str, Any]:
-    told: dict[str, Any] = fofoca.ok("cluster", "--json").json
-    return told
+    status: dict[str, Any] = fofoca.ok("cluster", "--json").json
+    return status
 
 
-def lose(fofoca: CommandLine, *names: str) -> None:
+def destroy_hosts(fofoca: CommandLine, *names: str) -> None:
     """Take hosts away, with all that is on their disks."""
     disks = {node["name"]: node["data"] for node in fofoca.ok("lab", "status", "--json").json["nodes"]}
     for name in names:
@@ -53,15 +53,15 @@ def states(fofoca: CommandLine) -> dict[int, str]:
     return {job["id"]: job["state"] for job in fofoca.ok("jobs", "--json").json}
 
 
-def test_the_host_that_took_all_jobs_is_lost_with_its_disk_and_every_job_ends_well(fofoca: CommandLine) -> None:
+def test_all_jobs_succeed_when_their_home_is_lost_with_its_disk(fofoca: CommandLine) -> None:
     up = ("lab", "up", "--nodes", 3, "--protected", "--runtime", "process")
     fofoca.ok(*up, timeout_s=200)
     assert (cluster(fofoca)["protected"], cluster(fofoca)["hosts_that_may_be_lost"]) == (True, 1)
     submit = ("lab", "exec", "n3", "--", sys.executable, "-c", SUBMIT)
-    ids = {int(line) for line in fofoca.ok(*submit, timeout_s=MANY_S).out.split()}
+    ids = {int(line) for line in fofoca.ok(*submit, timeout_s=BULK_TIMEOUT_S).out.split()}
     assert len(ids) == JOBS
-    lose(fofoca, "n3")
-    eventually("all have ended", lambda: set(states(fofoca).values()) == {"succeeded"}, MANY_S)
+    destroy_hosts(fofoca, "n3")
+    eventually("all have ended", lambda: set(states(fofoca).values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states(fofoca).keys() == ids
     eventually("the loss is known", lambda: cluster(fofoca)["hosts_that_may_be_lost"] == 0)
     fofoca.ok("lab", "start", "n3")
@@ -69,10 +69,10 @@ def test_the_host_that_took_all_jobs_is_lost_with_its_disk_and_every_job_ends_we
     assert states(fofoca).keys() == ids
 
 
-def test_a_lost_host_is_shown_as_lost_until_it_is_removed_which_no_job_may_suffer_from(fofoca: CommandLine) -> None:
+def test_lost_host_is_shown_as_failed_and_removable_only_without_jobs(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 3, "--protected", "--runtime", "process", timeout_s=200)
     held = fofoca.ok("lab", "exec", "n3", "--", "fofoca", "submit", "--hold", *SMALL, "--", "true").out.strip()
-    lose(fofoca, "n3")
+    destroy_hosts(fofoca, "n3")
     eventually("another stands in", lambda: "stands in for its jobs" in fofoca.ok("nodes").out, 60)
     assert re.search(r"(?m)^n3 +failed .* n[12] stands in for its jobs$", fofoca.ok("nodes").out)
     refused = fofoca("cluster", "remove", "n3")
@@ -83,25 +83,25 @@ def test_a_lost_host_is_shown_as_lost_until_it_is_removed_which_no_job_may_suffe
     eventually("all are told", lambda: "removed: all forget it" in fofoca.ok("events", "--since", "1h").out)
 
 
-def test_most_hosts_are_lost_at_once_and_one_command_goes_on(fofoca: CommandLine) -> None:
+def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 4, "--protected", "--runtime", "process", timeout_s=200)
-    keepers = [member["node"] for member in cluster(fofoca)["members"]]
-    left = next(name for name in fofoca.nodes() if name not in keepers)
-    held = fofoca.ok("lab", "exec", left, "--", "fofoca", "submit", "--hold", *SMALL, "--", "true").out.strip()
+    etcd_hosts = [member["node"] for member in cluster(fofoca)["members"]]
+    non_member = next(name for name in fofoca.nodes() if name not in etcd_hosts)
+    held = fofoca.ok("lab", "exec", non_member, "--", "fofoca", "submit", "--hold", *SMALL, "--", "true").out.strip()
     refused = fofoca("cluster", "recover", "--yes")
     assert (refused.code, "nothing has to be recovered" in refused.err) == (2, True)
-    lose(fofoca, *keepers[:2])
-    asked = ("lab", "exec", left, "--", "fofoca")
-    eventually("it says so", lambda: "fofoca cluster recover" in fofoca.ok(*asked, "cluster").out)
-    assert fofoca(*asked, "submit", *SMALL, "--", "true").code != 0
-    fofoca.ok(*asked, "cluster", "recover", "--yes", timeout_s=120)
-    eventually("jobs are taken", lambda: fofoca(*asked, "submit", *SMALL, "--", "true").code == 0, 60)
-    fofoca.ok(*asked, "release", held)
-    assert fofoca(*asked, "wait", held, timeout_s=60).code == 0
+    destroy_hosts(fofoca, *etcd_hosts[:2])
+    via_non_member = ("lab", "exec", non_member, "--", "fofoca")
+    eventually("it says so", lambda: "fofoca cluster recover" in fofoca.ok(*via_non_member, "cluster").out)
+    assert fofoca(*via_non_member, "submit", *SMALL, "--", "true").code != 0
+    fofoca.ok(*via_non_member, "cluster", "recover", "--yes", timeout_s=120)
+    eventually("jobs are taken", lambda: fofoca(*via_non_member, "submit", *SMALL, "--", "true").code == 0, 60)
+    fofoca.ok(*via_non_member, "release", held)
+    assert fofoca(*via_non_member, "wait", held, timeout_s=60).code == 0
     eventually("another host has all records, too", lambda: len(cluster(fofoca)["members"]) == 2, 120)
 
 
-def test_a_cluster_is_protected_and_released_while_jobs_run(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: CommandLine, tmp_path: Path) -> None:
     fofoca.ok("lab", "up", "--nodes", 3, "--runtime", "process", timeout_s=200)
     assert "it is not protected" in fofoca.ok("cluster").out
     runs = fofoca.submit(*SMALL, "--", "sh", "-c", f"while [ ! -e {tmp_path}/end ]; do sleep 0.2; done")
@@ -111,14 +111,14 @@ def test_a_cluster_is_protected_and_released_while_jobs_run(fofoca: CommandLine,
     fofoca.ok("cluster", "protect", "--off", timeout_s=200)
     assert not cluster(fofoca)["protected"]
     assert states(fofoca)[runs] == "running"
-    taken, refused = submitting.communicate(timeout=MANY_S)
+    taken, refused = submitting.communicate(timeout=BULK_TIMEOUT_S)
     assert len(taken.split()) == JOBS, refused
     assert set(map(int, taken.split())) < states(fofoca).keys()
     (tmp_path / "end").touch()
     assert fofoca("wait", runs, timeout_s=60).code == 0
 
 
-def test_users_of_nodes_without_containers_are_told_that_images_are_ignored(fofoca: CommandLine) -> None:
+def test_users_are_warned_that_nodes_without_containers_ignore_images(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
     fofoca.ok("image", "busybox")
     ignored = "the image busybox is ignored: {} no containers"

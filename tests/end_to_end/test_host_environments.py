@@ -16,25 +16,25 @@ from typing import NamedTuple
 import pytest
 
 from node.cli.connect import IN_LAB
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.lxc,
     pytest.mark.root,
-    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+    pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M", "--constraint", "node=n1")
 SERVE = "mkdir /tmp/www; echo page >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www"
 OUTSIDE, OTHER = "10.78.0.200", "10.78.0.201"
 """Addresses that are no node's."""
-OWN_ETC = """
+PRIVATE_ETC = """
 mkdir -p /run/own && mount -t tmpfs own /run/own && mkdir /run/own/etc /run/own/work
 mount -t overlay -o lowerdir=/etc,upperdir=/run/own/etc,workdir=/run/own/work own /etc
 """
 """What firewalls and network managers write there is this node's alone."""
-LOOK = f"""
+CONNECTIVITY_PROBE = f"""
 (timeout 1 nslookup job-$1.fofoca >/dev/null 2>&1 && echo names) &
 (timeout 1 nc {OUTSIDE} 9 2>&1 </dev/null | grep -q refused && echo elsewhere) &
 (timeout 1 wget -qO- http://$2 >/dev/null && echo neighbours) &
@@ -51,9 +51,9 @@ class Host:
         lab.ok("lab", "up", "--nodes", 2, timeout_s=60)
         record = json.loads((Path("/run") / f"fofoca-lab-{lab.lab}" / "lab.json").read_text())["nodes"][0]
         self._enter = ["nsenter", "-t", str(record["keeper_pid"]), "-m", "-n", "-p", "-u", "--"]
-        self.types(OWN_ETC)
+        self.run_as_root(PRIVATE_ETC)
         for address in (OUTSIDE, OTHER):
-            self.at("fab", "ip", "address", "add", f"{address}/24", "dev", "fab0")
+            self.run_in_namespace("fab", "ip", "address", "add", f"{address}/24", "dev", "fab0")
         self.job = lab.submit(*SMALL, "--publish", "8088:80", "--", "sh", "-c", SERVE)
         neighbour = lab.submit(*SMALL, "--", "sh", "-c", SERVE)
         remote = (*SMALL[:-1], "node=n2", "--publish", "8089:80")
@@ -61,7 +61,7 @@ class Host:
         eventually("both run", lambda: all(lab.task(each)["addresses"] for each in (self.job, neighbour)))
         self.address, self.neighbour = (lab.task(each)["addresses"][0] for each in (self.job, neighbour))
 
-    def types(self, line: str) -> str:
+    def run_as_root(self, line: str) -> str:
         """What a line prints that this host's root types."""
         environment = {**self.lab.full_environment(), IN_LAB: "n1"}
         done = subprocess.run(
@@ -70,7 +70,7 @@ class Host:
         assert done.returncode == 0, (line, done.stdout, done.stderr)
         return done.stdout
 
-    def at(self, name: str, *words: str) -> str:
+    def run_in_namespace(self, name: str, *words: str) -> str:
         """What a command prints in another network of the lab."""
         inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-{name}", *words]
         return subprocess.run(inside, capture_output=True, text=True, timeout=20, check=False).stdout
@@ -78,23 +78,25 @@ class Host:
     def inside(self, line: str, *words: object) -> str:
         return self.lab("exec", self.job, "--", "sh", "-c", line, "sh", *words).out
 
-    def reaches(self) -> set[str]:
+    def connectivity(self) -> set[str]:
         """What works for the first task just now."""
-        said = self.inside(LOOK, self.job, self.neighbour).split()
-        for name, place in (("visitors", "10.78.0.1:8088"), ("nodes", self.address)):
-            if self.at("n2", "curl", "-sm", "1", f"http://{place}") == "page\n":
-                said.append(name)
-        if self.at("fab", "curl", "-sm", "1", "http://10.78.0.1:8089") == "page\n":
-            said.append("forwarded")
-        return set(said)
+        working = self.inside(CONNECTIVITY_PROBE, self.job, self.neighbour).split()
+        for name, address in (("visitors", "10.78.0.1:8088"), ("nodes", self.address)):
+            if self.run_in_namespace("n2", "curl", "-sm", "1", f"http://{address}") == "page\n":
+                working.append(name)
+        if self.run_in_namespace("fab", "curl", "-sm", "1", "http://10.78.0.1:8089") == "page\n":
+            working.append("forwarded")
+        return set(working)
 
-    def is_well(self) -> None:
-        eventually("all is reached", lambda: self.reaches() == EVERYTHING)
+    def wait_for_full_connectivity(self) -> None:
+        eventually("all is reached", lambda: self.connectivity() == EVERYTHING)
 
-    def lacks(self) -> dict[str, str]:
+    def firewall_fixes(self) -> dict[str, str]:
         """What `fofoca node check` says of its firewall, each with the line to type."""
-        said = json.loads(self.types(f"{FOFOCA} node check --json || true"))
-        return {each["name"]: each["fix"] for each in said if "firewall" in each["name"] and each["severity"] != "ok"}
+        findings = json.loads(self.run_as_root(f"{FOFOCA} node check --json || true"))
+        return {
+            each["name"]: each["fix"] for each in findings if "firewall" in each["name"] and each["severity"] != "ok"
+        }
 
 
 @pytest.fixture(scope="module")
@@ -107,9 +109,9 @@ class Firewall(NamedTuple):
     """`closes`: what does not work any more until the lines were typed."""
 
     program: str
-    begin: str
-    end: str
-    closes: frozenset[str]
+    enable: str
+    disable: str
+    blocks: frozenset[str]
 
 
 FIREWALLS = {
@@ -136,24 +138,24 @@ FIREWALLS = {
 
 
 @pytest.mark.parametrize("name", FIREWALLS)
-def test_a_firewall_lets_tasks_through_once_the_lines_are_typed_that_node_check_names(host: Host, name: str) -> None:
+def test_firewall_allows_tasks_after_fixes_suggested_by_node_check(host: Host, name: str) -> None:
     firewall = FIREWALLS[name]
     if shutil.which(firewall.program, path="/usr/sbin:/usr/bin") is None:
         pytest.skip(f"{firewall.program} is not installed; tools/prepare-host gets it")
-    host.types(firewall.begin)
+    host.run_as_root(firewall.enable)
     try:
-        assert not host.reaches() & firewall.closes
-        lines = host.lacks()
+        assert not host.connectivity() & firewall.blocks
+        lines = host.firewall_fixes()
         assert [*lines] == ["firewall, input", "firewall, forward", "firewall, nodes"]
         for line in dict.fromkeys(lines.values()):
-            host.types(line)
-        host.is_well()
-        assert host.lacks() == {}
+            host.run_as_root(line)
+        host.wait_for_full_connectivity()
+        assert host.firewall_fixes() == {}
     finally:
-        host.types(firewall.end)
+        host.run_as_root(firewall.disable)
 
 
-DOCKERS = """*filter
+DOCKER_RULES = """*filter
 :FORWARD DROP [0:0]
 :DOCKER - [0:0]
 :DOCKER-ISOLATION-STAGE-1 - [0:0]
@@ -173,7 +175,7 @@ DOCKERS = """*filter
 COMMIT
 """
 """What iptables-save prints beside a Docker 20.10 that was just started."""
-LIBVIRTS = """*filter
+LIBVIRT_RULES = """*filter
 :LIBVIRT_FWI - [0:0]
 :LIBVIRT_FWO - [0:0]
 :LIBVIRT_FWX - [0:0]
@@ -194,7 +196,7 @@ LIBVIRTS = """*filter
 COMMIT
 """
 """Likewise, beside libvirt 9.0 with its default network."""
-DOCKERS_CONTAINER = """
+FAKE_DOCKER_CONTAINER = """
 ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0; ip link set docker0 up
 ip netns add inner; ip link add dk0 type veth peer name eth0 netns inner; ip link set dk0 master docker0 up
 ip -n inner address add 172.17.0.2/16 dev eth0; ip -n inner link set eth0 up
@@ -202,39 +204,41 @@ ip -n inner route add default via 172.17.0.1
 """
 
 
-def test_rules_of_docker_and_libvirt_let_tasks_through_but_not_to_dockers_own_containers(
+def test_docker_and_libvirt_rules_allow_tasks_but_shield_docker_containers(
     host: Host,
 ) -> None:
     if shutil.which("iptables-restore", path="/usr/sbin") is None:
         pytest.skip("no iptables; tools/prepare-host gets it")
-    ask = "timeout 1 nc 172.17.0.2 9 2>&1 </dev/null | grep refused"
-    host.types(DOCKERS_CONTAINER)
+    probe = "timeout 1 nc 172.17.0.2 9 2>&1 </dev/null | grep refused"
+    host.run_as_root(FAKE_DOCKER_CONTAINER)
     try:
-        eventually("its container is there", lambda: "refused" in host.inside(ask))
-        for rules in (LIBVIRTS, DOCKERS):
-            host.types(f"iptables-restore --noflush <<'END'\n{rules}END\n")
-        host.is_well()
-        assert host.inside(ask) == ""
-        assert host.lacks() == {}
+        eventually("its container is there", lambda: "refused" in host.inside(probe))
+        for rules in (LIBVIRT_RULES, DOCKER_RULES):
+            host.run_as_root(f"iptables-restore --noflush <<'END'\n{rules}END\n")
+        host.wait_for_full_connectivity()
+        assert host.inside(probe) == ""
+        assert host.firewall_fixes() == {}
     finally:
-        host.types("nft flush ruleset; ip link delete docker0; ip netns delete inner")
+        host.run_as_root("nft flush ruleset; ip link delete docker0; ip netns delete inner")
 
 
-def test_names_are_answered_beside_a_name_server_that_has_port_53_at_all_addresses(host: Host) -> None:
+def test_dns_works_next_to_server_bound_to_port_53_on_all_addresses(host: Host) -> None:
     host.lab.ok("lab", "kill", "n1")
-    host.types("dnsmasq -C /dev/null --no-hosts --pid-file=/run/own/dnsmasq.pid")
+    host.run_as_root("dnsmasq -C /dev/null --no-hosts --pid-file=/run/own/dnsmasq.pid")
     host.lab.ok("lab", "start", "n1")
-    host.is_well()
-    assert "udp dport 53 " not in host.types("nft list ruleset"), "they are answered at another port"
-    host.types("kill $(cat /run/own/dnsmasq.pid)")
+    host.wait_for_full_connectivity()
+    assert "udp dport 53 " not in host.run_as_root("nft list ruleset"), "they are answered at another port"
+    host.run_as_root("kill $(cat /run/own/dnsmasq.pid)")
 
 
-def test_names_are_asked_of_the_servers_that_the_host_has_now(host: Host, tmp_path: Path) -> None:
+def test_dns_queries_go_to_hosts_current_servers(host: Host, tmp_path: Path) -> None:
     """As a DHCP client and a VPN change them: in place, by another file, by a link, with one that is silent."""
     pids = [tmp_path / "0", tmp_path / "1"]
     for number, address in enumerate((OUTSIDE, OTHER)):
         options = ["-C", "/dev/null", "--no-hosts", "--no-resolv", "--bind-interfaces", f"--pid-file={pids[number]}"]
-        host.at("fab", "dnsmasq", *options, f"--listen-address={address}", f"--address=/host.example/192.0.2.{number}")
+        host.run_in_namespace(
+            "fab", "dnsmasq", *options, f"--listen-address={address}", f"--address=/host.example/192.0.2.{number}"
+        )
     try:
         for line, answer in (
             (f"echo nameserver {OUTSIDE} >/etc/resolv.conf", "192.0.2.0"),
@@ -242,7 +246,7 @@ def test_names_are_asked_of_the_servers_that_the_host_has_now(host: Host, tmp_pa
             (f"echo nameserver {OUTSIDE} >/run/own/vpn; ln -sf /run/own/vpn /etc/resolv.conf", "192.0.2.0"),
             (f"printf 'nameserver 10.78.0.99\\nnameserver {OTHER}\\n' >/run/own/vpn", "192.0.2.1"),
         ):
-            host.types(line)
+            host.run_as_root(line)
             assert answer in host.inside("nslookup -type=a host.example"), line
     finally:
         for pid in pids:
@@ -257,23 +261,23 @@ print(server.accept()[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG))
 """
 
 
-def test_others_send_no_packets_to_tasks_that_the_hosts_link_can_t_carry(host: Host) -> None:
+def test_peers_send_tasks_no_packets_larger_than_host_mtu(host: Host) -> None:
     """Where nobody tells senders that their packets are too large, as behind many VPNs and clouds."""
-    host.types("ip link set up0 mtu 1300")
+    host.run_as_root("ip link set up0 mtu 1300")
     inside = ["ip", "netns", "exec", f"fofoca-{host.lab.lab}-fab", "python3", "-c", SEGMENTS]
     with subprocess.Popen(inside, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         server.stdout.readline()
         host.inside(f"nc {OUTSIDE} 7777 </dev/null")
         assert int(server.stdout.read()) <= 1260
-    host.types("ip link set up0 mtu 1500")
+    host.run_as_root("ip link set up0 mtu 1500")
 
 
-def test_tasks_go_on_where_ipv6_is_switched_off_or_leads_nowhere(host: Host) -> None:
+def test_tasks_keep_working_when_ipv6_is_disabled_or_unrouted(host: Host) -> None:
     """As VPN clients do it for all links."""
-    host.types("sysctl -qw net.ipv6.conf.all.disable_ipv6=1")
-    host.is_well()
-    eventually("tasks have it among them", lambda: "inet6 fd77:" in host.types("ip address show dev br0"))
+    host.run_as_root("sysctl -qw net.ipv6.conf.all.disable_ipv6=1")
+    host.wait_for_full_connectivity()
+    eventually("tasks have it among them", lambda: "inet6 fd77:" in host.run_as_root("ip address show dev br0"))
     host.lab.ok("run", *SMALL, "--", "true")
     assert "unreachable" in host.inside("timeout 3 nc 2001:db8::9 80 2>&1 </dev/null"), "at once, not after a time-out"
-    host.types("sysctl -qw net.ipv6.conf.all.disable_ipv6=0")
+    host.run_as_root("sysctl -qw net.ipv6.conf.all.disable_ipv6=0")

@@ -13,16 +13,16 @@ import pytest
 
 from node.base.host import cgroups
 from node.base.host.boot import boot_id
-from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.lxc,
     pytest.mark.root,
-    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+    pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M")
 SLEEP = ("--", "sleep", "1000")
@@ -36,19 +36,19 @@ def data(fofoca: CommandLine) -> Iterator[Path]:
     fofoca("lab", "down")
 
 
-def task_when(fofoca: CommandLine, job: int, state: str, attempt: int = 1) -> dict[str, Any]:
-    def there() -> dict[str, Any] | None:
+def wait_for_task(fofoca: CommandLine, job: int, state: str, attempt: int = 1) -> dict[str, Any]:
+    def matching_task() -> dict[str, Any] | None:
         with suppress(AssertionError):  # a node that is being switched on does not answer yet
             task = fofoca.task(job)
             return task if (task["state"], task["attempt"]) == (state, attempt) else None
         return None
 
-    task: dict[str, Any] = eventually(f"attempt {attempt} of job {job} is {state}", there, 60)
+    task: dict[str, Any] = eventually(f"attempt {attempt} of job {job} is {state}", matching_task, 60)
     return task
 
 
-def test_what_ran_has_ended_services_start_again_and_nothing_is_left(fofoca: CommandLine, data: Path) -> None:
-    scratch = () if scratch_obstacle() else ("--scratch", "8M")
+def test_host_restart_stops_tasks_restarts_services_and_cleans_up(fofoca: CommandLine, data: Path) -> None:
+    scratch = () if scratch_unavailable_reason() else ("--scratch", "8M")
     service = fofoca.submit(*SMALL, *scratch, "--kind", "service", *SLEEP)
     once = fofoca.submit(*SMALL, "--attempts", 1, *SLEEP)
     never_twice = fofoca.submit(*SMALL, "--on-lost", "fail", *SLEEP)
@@ -56,41 +56,41 @@ def test_what_ran_has_ended_services_start_again_and_nothing_is_left(fofoca: Com
     done = fofoca.submit(*SMALL, "--", "sh", "-c", "exit 3")
     jobs = (service, once, never_twice, twice)
     for job in jobs:
-        task_when(fofoca, job, "running")
-    task_when(fofoca, done, "failed")
+        wait_for_task(fofoca, job, "running")
+    wait_for_task(fofoca, done, "failed")
     eventually("this boot is known", (data / "boot").exists)
 
     fofoca.ok("lab", "kill", "n1", "--host")
     shutil.rmtree(data / "containers" / f"{never_twice}.0.1")  # a power loss takes what was not synced
     for name in ("running", "supervisor"):
         (data / "containers" / f"{once}.0.1" / name).unlink()
-    lock_of_none = Path(f"/run/lxc/lock{data}/containers/.9001.0.1")  # its directory is lost
-    lock_of_none.touch()
-    in_another_boot(data)
+    orphaned_lock = Path(f"/run/lxc/lock{data}/containers/.9001.0.1")  # its directory is lost
+    orphaned_lock.touch()
+    simulate_reboot(data)
     fofoca.ok("lab", "start", "n1")
 
     for job in (service, twice):
-        task_when(fofoca, job, "running", attempt=2)
+        wait_for_task(fofoca, job, "running", attempt=2)
     for job in (once, never_twice):
-        assert "the host was restarted" in task_when(fofoca, job, "failed")["reason"]
+        assert "the host was restarted" in wait_for_task(fofoca, job, "failed")["reason"]
     assert fofoca.task(done)["exit_code"] == 3
     eventually("this boot is known", lambda: (data / "boot").read_text() == boot_id() + "\n")
     running = {f"{service}.0.2", f"{twice}.0.2"}
-    eventually("the former boot's containers are gone", lambda: left_of(fofoca, data) == running)
-    assert not lock_of_none.exists()
+    eventually("the former boot's containers are gone", lambda: remaining_containers(fofoca, data) == running)
+    assert not orphaned_lock.exists()
 
     for job in (service, twice):
         fofoca.ok("cancel", job)
-    eventually("nothing is left", lambda: left_of(fofoca, data) == set())
+    eventually("nothing is left", lambda: remaining_containers(fofoca, data) == set())
 
 
-def in_another_boot(data: Path) -> None:
+def simulate_reboot(data: Path) -> None:
     """A lab's hosts share the machine's kernel: what they wrote is made to be of a boot before this one."""
     for path in (data / "boot", *data.glob("containers/*/supervisor")):
         path.write_text(path.read_text().replace(boot_id(), "0a6c1f6e-8c5e-4d2b-9b1f-3c9a7d0e5f11"))
 
 
-def left_of(fofoca: CommandLine, data: Path) -> set[str]:
+def remaining_containers(fofoca: CommandLine, data: Path) -> set[str]:
     """Names of containers of which there is a file, a control group, a mount's place or a record of addresses."""
     names = {entry.name for entry in (data / "containers").iterdir() if not entry.name.startswith(PREFIX)}
     names |= {entry.name for entry in (data / "staging").glob("*")}
@@ -98,6 +98,8 @@ def left_of(fofoca: CommandLine, data: Path) -> set[str]:
     names |= {entry.name for entry in (data / "secrets").glob("*")}
     for hierarchy in cgroups.detect().hierarchies:
         with suppress(FileNotFoundError):
-            folder = hierarchy.mount / f"fofoca-lab-{fofoca.lab}" / "n1"
-            names |= {name for name in os.listdir(folder) if (folder / name).is_dir() and not name.startswith("_")}
+            directory = hierarchy.mount / f"fofoca-lab-{fofoca.lab}" / "n1"
+            names |= {
+                name for name in os.listdir(directory) if (directory / name).is_dir() and not name.startswith("_")
+            }
     return names

@@ -36,7 +36,7 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Path:
     fofoca.ok("lab", "up", "--nodes", 2)
     if fofoca.ok("lab", "status", "--json").json["runtime"] != "lxc":
         pytest.skip("needs LXC, which needs root")
-    folder = tmp_path_factory.mktemp("images")
+    directory = tmp_path_factory.mktemp("images")
     app = [entry("opt/app", SCRIPT), entry("opt/.wh.gone")]
     run = {
         "Entrypoint": ["/opt/app", "hello"],
@@ -46,12 +46,12 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Path:
         "StopSignal": "SIGQUIT",
         "Env": ["GREETING=hi"],
     }
-    (folder / "app.tar").write_bytes(docker_archive([tar(*base()), tar(*app)], **run))
-    (folder / "layer/opt").mkdir(parents=True)
-    (folder / "layer/opt/extra").write_text("extra\n")
-    fofoca.ok("image", "import", "app:1", folder / "app.tar")
-    fofoca.ok("image", "import", "layer", folder / "layer")
-    return folder
+    (directory / "app.tar").write_bytes(docker_archive([tar(*base()), tar(*app)], **run))
+    (directory / "layer/opt").mkdir(parents=True)
+    (directory / "layer/opt/extra").write_text("extra\n")
+    fofoca.ok("image", "import", "app:1", directory / "app.tar")
+    fofoca.ok("image", "import", "layer", directory / "layer")
+    return directory
 
 
 def run(fofoca: CommandLine, *words: object) -> tuple[dict[str, Any], str]:
@@ -65,7 +65,7 @@ def nodes_of(fofoca: CommandLine, name: str) -> list[str]:
     return nodes
 
 
-def test_a_job_without_a_command_runs_as_its_image_says_on_any_node(fofoca: CommandLine) -> None:
+def test_job_without_command_uses_image_configuration_on_any_node(fofoca: CommandLine) -> None:
     for node in ("n1", "n2"):
         task, out = run(fofoca, "--image", "app:1", "--constraint", f"node={node}")
         assert (task["state"], out) == ("succeeded", "hi hello all from 33 in 44 50 at /data/www\n"), task
@@ -74,7 +74,7 @@ def test_a_job_without_a_command_runs_as_its_image_says_on_any_node(fofoca: Comm
     assert out == "ola you from 33 in 44 50 at /data/www\n"
 
 
-def test_a_job_is_asked_to_end_as_its_image_says_and_finds_the_images_temporary_files(fofoca: CommandLine) -> None:
+def test_job_gets_images_stop_signal_and_temporary_files(fofoca: CommandLine) -> None:
     line = "trap 'echo asked; exit 0' QUIT; cat /tmp/left; while :; do sleep 0.05; done"
     job_id = fofoca.submit(*SMALL, "--image", "app:1", "--constraint", "node=n2", "--", "sh", "-c", line)
     eventually("it runs", lambda: fofoca.ok("logs", job_id).out == "left")
@@ -82,13 +82,13 @@ def test_a_job_is_asked_to_end_as_its_image_says_and_finds_the_images_temporary_
     eventually("it ends by itself", lambda: "asked" in fofoca.ok("logs", job_id).out)
 
 
-def test_a_stack_is_one_root_with_the_configuration_of_the_topmost_that_has_one(fofoca: CommandLine) -> None:
+def test_image_stack_is_one_root_with_topmost_available_configuration(fofoca: CommandLine) -> None:
     line = "cat /opt/extra; ls /opt; id -u; echo $GREETING"
     task, out = run(fofoca, "--image", "layer;app:1", "--constraint", "node=n2", "--", "sh", "-c", line)
     assert (task["state"], out) == ("succeeded", "extra\napp\nextra\n33\nhi\n"), task
 
 
-def test_what_can_not_be_run_says_why_and_is_tried_once(fofoca: CommandLine) -> None:
+def test_unrunnable_command_reports_reason_and_is_not_retried(fofoca: CommandLine) -> None:
     for words, code, reason in (
         (("--image", "layer;app:1", "--", "/opt/extra"), 126, "no permission to be executed"),
         (("--image", "app:1", "--", "absent"), 127, "has no command absent"),
@@ -99,7 +99,7 @@ def test_what_can_not_be_run_says_why_and_is_tried_once(fofoca: CommandLine) -> 
         assert reason in task["reason"]
 
 
-def test_a_used_image_stays_and_a_copy_goes_when_nobody_uses_it(fofoca: CommandLine) -> None:
+def test_prune_keeps_image_in_use_and_removes_unused_copy(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--image", "app:1", "--constraint", "node=n2", "--", "sleep", "300")
     eventually("it runs", lambda: fofoca.job(job_id)["state"] == "running")
     shown = fofoca.ok("image", "show", "app:1", "--json").json[0]
@@ -117,7 +117,7 @@ def test_a_used_image_stays_and_a_copy_goes_when_nobody_uses_it(fofoca: CommandL
     assert out == "hi hello all from 33 in 44 50 at /data/www\n", task
 
 
-def test_an_image_out_of_reach_is_waited_for_at_the_cost_of_no_try(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_waiting_for_unreachable_image_costs_no_attempt(fofoca: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "far.tar").write_bytes(docker_archive([tar(*base()), tar(entry("opt/far", b"far"))]))
     at_n1, at_n2 = (("--node-api", node["api"]) for node in fofoca.ok("lab", "status", "--json").json["nodes"])
     fofoca.ok("image", "import", *at_n1, "far", tmp_path / "far.tar")
@@ -133,7 +133,7 @@ def test_an_image_out_of_reach_is_waited_for_at_the_cost_of_no_try(fofoca: Comma
 
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs docker-registry (tools/prepare-host test)")
-def test_a_job_has_its_image_from_a_registry_that_was_logged_in_to(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path: Path) -> None:
     """Filled on loopback, then served in a node's own network."""
     layers = [tar(*base()), tar(entry("opt/app", SCRIPT))]
     users = tmp_path / "users"
@@ -168,7 +168,7 @@ def test_a_job_has_its_image_from_a_registry_that_was_logged_in_to(fofoca: Comma
         stop(process)
 
 
-def test_an_image_goes_everywhere_with_its_name(fofoca: CommandLine) -> None:
+def test_removing_image_name_removes_it_from_all_nodes(fofoca: CommandLine) -> None:
     fofoca.ok("image", "rm", "app:1", "layer")
     listed = fofoca.ok("image", "ls", "--json").json
     assert [each["name"] for each in listed if each["name"] != "busybox"] == []

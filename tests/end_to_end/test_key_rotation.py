@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Agents]:
-    agents = Agents(tmp_path, 3, sealed=True)
+    agents = Agents(tmp_path, 3, encrypted=True)
     try:
         agents.start()
         yield agents
@@ -37,7 +37,7 @@ class Submissions:
         self.ids: list[tuple[str, int]] = []
         self.errors: list[OSError] = []
         self._nodes = [agents[name] for name in names]
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._submit)
 
     def __enter__(self) -> Submissions:
@@ -45,11 +45,11 @@ class Submissions:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join()
 
     def _submit(self) -> None:
-        while not self._ended.wait(0.1):
+        while not self._stopped.wait(0.1):
             for node in self._nodes:
                 try:
                     self.ids.append((node.config.stem, node.submit(argv=["true"], cpu_milli=50)))
@@ -62,20 +62,20 @@ def command_line(agents: Agents, name: str) -> CommandLine:
     return CommandLine("none", {"FOFOCA_API": node.url, "FOFOCA_TOKEN": node.token})
 
 
-def held(agents: Agents, asked: str) -> dict[str, list[str]]:
-    nodes: list[dict[str, Any]] = agents[asked].get("/v1/keys")["nodes"]
+def key_ids(agents: Agents, via_node: str) -> dict[str, list[str]]:
+    nodes: list[dict[str, Any]] = agents[via_node].get("/v1/keys")["nodes"]
     return {node["name"]: node["ids"] for node in nodes}
 
 
-def state(agents: Agents, asked: str, name: str) -> str | None:
-    members: list[dict[str, Any]] = agents[asked].get("/v1/members")
+def state(agents: Agents, via_node: str, name: str) -> str | None:
+    members: list[dict[str, Any]] = agents[via_node].get("/v1/members")
     return next((member["state"] for member in members if member["name"] == name), None)
 
 
-def test_a_key_is_replaced_while_jobs_run_and_a_node_is_away(cluster: Agents, tmp_path: Path) -> None:
+def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_path: Path) -> None:
     first, second = command_line(cluster, "n1"), command_line(cluster, "n2")
     old_token = cluster["n1"].token
-    (old,) = held(cluster, "n1")["n1"]
+    (old,) = key_ids(cluster, "n1")["n1"]
     cluster["n3"].kill()
     for name in ("n1", "n2"):
         eventually(f"{name} knows that n3 is away", lambda name=name: state(cluster, name, "n3") == "down")
@@ -83,13 +83,13 @@ def test_a_key_is_replaced_while_jobs_run_and_a_node_is_away(cluster: Agents, tm
         new = first.ok("keys", "add", "--new").out.strip()
         assert second("keys", "remove", old).code == 2, "it seals"
         assert "n3 was not asked" in second.ok("keys", "use", new).err
-        assert held(cluster, "n1")["n2"] == [new, old]
+        assert key_ids(cluster, "n1")["n2"] == [new, old]
 
         cluster["n3"].start()
         started_s = time.monotonic()
-        eventually("n3 has the new key", lambda: held(cluster, "n1").get("n3") == [new, old], 20)
+        eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 20)
         print(f"n3 had the new key {time.monotonic() - started_s:.2f} s after its start")
-        cluster.whole()  # with the old token, on every node
+        cluster.round_up()  # with the old token, on every node
         removed = second.ok("keys", "remove", old)
         assert removed.err == ""
 
@@ -99,7 +99,7 @@ def test_a_key_is_replaced_while_jobs_run_and_a_node_is_away(cluster: Agents, tm
             keys = read_keys(node.config.with_suffix(".key"))
             node.token = Tokens(keys.primary).create("tests", "admin", time.time())
             assert node.get("/v1/keys")["nodes"][0]["ids"] == [new]
-        cluster.whole()
+        cluster.round_up()
         count = len(jobs.ids)
         eventually("jobs are taken under the new key", lambda: len(jobs.ids) > count + 4)
     assert all(isinstance(error, urllib.error.HTTPError) and error.code == 401 for error in jobs.errors)
@@ -109,9 +109,9 @@ def test_a_key_is_replaced_while_jobs_run_and_a_node_is_away(cluster: Agents, tm
     assert_nothing_leaked(cluster)
 
 
-def test_a_node_that_slept_through_a_change_of_keys_catches_up_when_it_wakes(cluster: Agents) -> None:
+def test_node_paused_during_key_rotation_catches_up(cluster: Agents) -> None:
     first = command_line(cluster, "n1")
-    (old,) = held(cluster, "n1")["n1"]
+    (old,) = key_ids(cluster, "n1")["n1"]
     cluster["n3"].signal(signal.SIGSTOP)
     try:
         eventually("n1 misses n3", lambda: state(cluster, "n1", "n3") in ("failed", "down"), 30)
@@ -119,8 +119,8 @@ def test_a_node_that_slept_through_a_change_of_keys_catches_up_when_it_wakes(clu
         assert "n3 was not asked" in first.ok("keys", "use", new).err
     finally:
         cluster["n3"].signal(signal.SIGCONT)
-    eventually("n3 has the new key", lambda: held(cluster, "n1").get("n3") == [new, old], 30)
-    cluster.whole()
+    eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 30)
+    cluster.round_up()
     assert_nothing_leaked(cluster)
 
 

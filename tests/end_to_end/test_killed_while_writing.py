@@ -18,58 +18,58 @@ import trio
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.images.store import ImageStore
 from node.containers.runtime import supervisor
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
-from tests.end_to_end.test_runtime_crash_recovery import traces
+from tests.end_to_end.test_runtime_crash_recovery import find_leftovers
 from tests.node.base.host.folders import import_folder
-from tests.node.conftest import MINE, Disk
+from tests.node.conftest import ALLOCATION_ID, Disk
 
 REPOSITORY = Path(__file__).parents[2]
-SET_UP_LAST = "orders"
+LAST_PREPARED_FILE = "orders"
 
 
-async def agent(folder: Path, cgroup_root: str, image: Path, nursery: trio.Nursery) -> tuple[Disk, AllocationRunner]:
-    store = await ImageStore.open(folder / "images")
-    disk = Disk(folder, store, (await import_folder(store, "busybox", image)).digest)
-    program = supervisor.build(folder / "bin")
-    return disk, disk.agent(nursery, lambda _: LxcRuntime(folder, program, cgroup_root))
+async def agent(directory: Path, cgroup_root: str, image: Path, nursery: trio.Nursery) -> tuple[Disk, AllocationRunner]:
+    store = await ImageStore.open(directory / "images")
+    disk = Disk(directory, store, (await import_folder(store, "busybox", image)).digest)
+    program = supervisor.build(directory / "bin")
+    return disk, disk.create_runner(nursery, lambda _: LxcRuntime(directory, program, cgroup_root))
 
 
-async def set_up_for_ever(folder: str, cgroup_root: str, image: str) -> None:
+async def prepare_and_hang(directory: str, cgroup_root: str, image: str) -> None:
     async with trio.open_nursery() as nursery:
-        disk, hands = await agent(Path(folder), cgroup_root, Path(image), nursery)
+        disk, runner = await agent(Path(directory), cgroup_root, Path(image), nursery)
         allocation = disk.allocation("true")
         spec = msgspec.structs.replace(allocation.spec, network="none")
-        hands.expect(msgspec.structs.replace(allocation, spec=spec))
+        runner.prepare_early(msgspec.structs.replace(allocation, spec=spec))
         await trio.sleep_forever()
 
 
 @pytest.mark.lxc
 @pytest.mark.root
-@pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
-async def test_what_was_set_up_and_never_written_down_did_not_run_and_is_removed(busybox_image: Path) -> None:
+@pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
+async def test_prepared_but_unpersisted_container_never_runs_and_is_removed(busybox_image: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="fofoca-agent.") as name:
-        folder, cgroup_root = Path(name), f"fofoca-test-{os.getpid()}-writing"
-        folder.chmod(0o711)
-        container = folder / "containers" / str(MINE)
+        directory, cgroup_root = Path(name), f"fofoca-test-{os.getpid()}-writing"
+        directory.chmod(0o711)
+        container = directory / "containers" / str(ALLOCATION_ID)
         command = [sys.executable, "-m", __spec__.name, name, cgroup_root, str(busybox_image)]
         with trio.fail_after(60), subprocess.Popen(command, cwd=REPOSITORY) as killed:
             try:
-                while not (container / SET_UP_LAST).exists():
+                while not (container / LAST_PREPARED_FILE).exists():
                     assert killed.poll() is None
                     await trio.sleep(0.01)
             finally:
                 killed.kill()
         assert not (container / "supervisor").exists()
         async with trio.open_nursery() as nursery:
-            disk, hands = await agent(folder, cgroup_root, busybox_image, nursery)
-            assert await hands.find() == []
-            await hands.recover([])
+            disk, runner = await agent(directory, cgroup_root, busybox_image, nursery)
+            assert await runner.find_allocations() == []
+            await runner.recover([])
         assert not container.exists()
         assert disk.events == []
         await disk.runtime.purge()
-        assert traces(folder, cgroup_root) == []
+        assert find_leftovers(directory, cgroup_root) == []
 
 
 if __name__ == "__main__":
-    trio.run(set_up_for_ever, *sys.argv[1:])
+    trio.run(prepare_and_hang, *sys.argv[1:])

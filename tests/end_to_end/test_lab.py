@@ -18,17 +18,17 @@ import pytest
 
 from node.base.host import cgroups
 from node.containers.runtime.lxc.paths import LXC_LOCKS
-from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, remains_of, stop
+from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, lab_leftovers, stop
 
 pytestmark = [pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)
 def nothing_before_and_after(fofoca: CommandLine) -> Iterator[None]:
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
     yield
     fofoca("lab", "down")
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
 
 
 def record_of(fofoca: CommandLine) -> Path:
@@ -46,7 +46,7 @@ def submit_small(fofoca: CommandLine, *command: str) -> int:
     return fofoca.submit("--cpu", "100m", "--memory", "32M", *image, "--", *command)
 
 
-def test_without_a_lab_every_lab_command_says_so(fofoca: CommandLine) -> None:
+def test_lab_commands_report_missing_lab(fofoca: CommandLine) -> None:
     for words in (["status"], ["exec", "n1", "--", "true"], ["kill", "n1"], ["start", "n1"], ["cut", "n1"], ["heal"]):
         ran = fofoca("lab", *words)
         assert ran.code == 2
@@ -54,18 +54,18 @@ def test_without_a_lab_every_lab_command_says_so(fofoca: CommandLine) -> None:
     assert fofoca.ok("lab", "down").out == "there was no lab\n"
 
 
-def test_a_lab_comes_goes_and_comes_again(fofoca: CommandLine) -> None:
+def test_lab_up_refuses_second_lab_and_down_is_idempotent(fofoca: CommandLine) -> None:
     assert "1 node is up" in fofoca.ok("lab", "up", "--nodes", 1, "--cpu", "500m", "--memory", "256M").out
     assert fofoca.nodes()["n1"]["allocatable"] == {"cpu_milli": 500, "memory_bytes": 256 << 20}
     refused = fofoca("lab", "up")
     assert (refused.code, refused.err) == (2, "fofoca: a lab is already up (n1); `fofoca lab down` removes it\n")
     fofoca.ok("lab", "down")
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
     assert fofoca.ok("lab", "down").out == "there was no lab\n"
 
 
 @pytest.mark.root
-def test_a_labs_groups_are_the_machines_wherever_it_was_started(fofoca: CommandLine) -> None:
+def test_lab_cgroups_are_independent_of_calling_session(fofoca: CommandLine) -> None:
     """A login session's group holds processes: on v2 it can't be divided, and nobody would find the groups later."""
     session = f"{fofoca.lab}-session"
     groups = [each.mount / session for each in cgroups.detect().hierarchies]
@@ -83,15 +83,15 @@ def test_a_labs_groups_are_the_machines_wherever_it_was_started(fofoca: CommandL
             group.rmdir()
 
 
-def answer_at(url: str, token: str = "") -> dict[str, Any]:
+def get_version(url: str, token: str = "") -> dict[str, Any]:
     """What this machine's own programs get there, without the command line's ways into a lab."""
     request = urllib.request.Request(f"{url}/v1/version", headers={"authorization": f"Bearer {token}"})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=20) as answer:
-        version: dict[str, Any] = json.load(answer)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=20) as response:
+        version: dict[str, Any] = json.load(response)
         return version
 
 
-def test_two_labs_answer_this_machines_shell_at_loopback_addresses_of_their_own(fofoca: CommandLine) -> None:
+def test_two_labs_are_reachable_at_separate_loopback_addresses(fofoca: CommandLine) -> None:
     other = CommandLine(fofoca.lab + "b")
     try:
         links = []
@@ -103,23 +103,23 @@ def test_two_labs_answer_this_machines_shell_at_loopback_addresses_of_their_own(
             url, token = lab.ok("lab", "console", "n1").out.strip().split("/console/#login=")
             assert url == lab.ok("lab", "status", "--json").json["nodes"][0]["api"]
             assert url.startswith("http://127.")
-            assert (answer_at(url, token)["node"], answer_at(url, token)["role"]) == ("n1", "admin")
+            assert (get_version(url, token)["node"], get_version(url, token)["role"]) == ("n1", "admin")
             links.append((url, token))
         assert len({url for url, _ in links}) == 2
         with pytest.raises(urllib.error.HTTPError, match="401"):
-            answer_at(links[0][0], links[1][1])
+            get_version(links[0][0], links[1][1])
         fofoca.ok("lab", "down")
         assert not (LXC_LOCKS / "var/lib" / f"fofoca-lab-{fofoca.lab}").exists()
         assert other.nodes()["n1"]["state"] == "alive"
-        assert answer_at(*links[1])["node"] == "n1"
+        assert get_version(*links[1])["node"] == "n1"
         with pytest.raises(urllib.error.URLError, match="refused"):
-            answer_at(*links[0])
+            get_version(*links[0])
     finally:
         other("lab", "down")
-    assert remains_of(other.lab) == []
+    assert lab_leftovers(other.lab) == []
 
 
-def test_a_node_is_switched_off_and_on(fofoca: CommandLine) -> None:
+def test_node_can_be_powered_off_and_on(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 1)
     job_id = submit_small(fofoca, "true")
     fofoca.ok("wait", job_id, "--timeout", "60s")
@@ -143,48 +143,48 @@ def test_a_node_is_switched_off_and_on(fofoca: CommandLine) -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.4, 1.0, 2.0])
-def test_a_lab_that_died_while_being_made_is_removed(fofoca: CommandLine, after_s: float) -> None:
-    making = fofoca.start("lab", "up", "--nodes", 2)
+def test_lab_killed_during_creation_is_removed(fofoca: CommandLine, after_s: float) -> None:
+    lab_up = fofoca.start("lab", "up", "--nodes", 2)
     time.sleep(after_s)
-    os.killpg(making.pid, signal.SIGKILL)
-    stop(making)
+    os.killpg(lab_up.pid, signal.SIGKILL)
+    stop(lab_up)
     fofoca.ok("lab", "down")
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
 
 
-def test_a_lab_is_removed_without_its_record_and_over_a_stale_one_a_new_one_starts(fofoca: CommandLine) -> None:
+def test_lab_is_removed_without_record_and_starts_over_stale_record(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 1)
     submit_small(fofoca, "sleep", "1000")
     record = record_of(fofoca)
-    keeper = json.loads(record.read_text())["nodes"][0]["keeper_pid"]
+    init_pid = json.loads(record.read_text())["nodes"][0]["keeper_pid"]
     record.unlink()
     fofoca.ok("lab", "down")
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []
 
     fofoca.ok("lab", "up", "--nodes", 1)
-    keeper = json.loads(record.read_text())["nodes"][0]["keeper_pid"]
-    os.kill(keeper, signal.SIGKILL)
-    eventually("the keeper is gone", lambda: not Path(f"/proc/{keeper}").exists())
+    init_pid = json.loads(record.read_text())["nodes"][0]["keeper_pid"]
+    os.kill(init_pid, signal.SIGKILL)
+    eventually("the keeper is gone", lambda: not Path(f"/proc/{init_pid}").exists())
     fofoca.ok("lab", "up", "--nodes", 1)
 
 
-def test_two_lab_commands_do_not_work_at_once(fofoca: CommandLine) -> None:
-    making = fofoca.start("lab", "up", "--nodes", 2)
+def test_two_lab_commands_do_not_run_concurrently(fofoca: CommandLine) -> None:
+    lab_up = fofoca.start("lab", "up", "--nodes", 2)
     try:
         eventually("it is at work", lambda: record_of(fofoca).exists(), 10)
         ran = fofoca("lab", "down")
         assert ran.code in (0, 1)
         if ran.code == 1:
             assert "at work" in ran.err
-        making.communicate(timeout=60)
+        lab_up.communicate(timeout=60)
     finally:
-        stop(making)
+        stop(lab_up)
 
 
-def test_a_broken_agent_is_shown_by_the_end_of_its_log(fofoca: CommandLine) -> None:
+def test_agent_startup_failure_shows_tail_of_its_log(fofoca: CommandLine) -> None:
     """An agent that can't start must not leave its starter waiting."""
     broken = CommandLine(fofoca.lab, {"PYTHONPATH": str(Path(__file__).parent / "broken")})
     ran = broken("lab", "up", "--nodes", 1)
     assert ran.code == 1
     assert "this agent is broken on purpose" in ran.err
-    assert remains_of(fofoca.lab) == []
+    assert lab_leftovers(fofoca.lab) == []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.agents import Agents
-from tests.end_to_end.command_line import CommandLine, Ran, eventually
+from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 
 pytestmark = [pytest.mark.slow]
 
@@ -26,11 +26,11 @@ def agents(tmp_path: Path) -> Iterator[Agents]:
         agents.end()
 
 
-def command(*words: object) -> Ran:
+def command(*words: object) -> CommandResult:
     return CommandLine("none")(*words)
 
 
-def test_containers_outlive_a_lost_ledger_and_a_backup_brings_the_jobs_back(agents: Agents, tmp_path: Path) -> None:
+def test_containers_survive_lost_ledger_and_backup_restores_jobs(agents: Agents, tmp_path: Path) -> None:
     n1, n2, saved = agents["n1"], agents["n2"], tmp_path / "backup"
     marks = [tmp_path / "pid-a", tmp_path / "pid-b"]
     runs = [["sh", "-c", f"echo $$ >> {mark}; exec sleep 1000"] for mark in marks]
@@ -58,7 +58,7 @@ def test_containers_outlive_a_lost_ledger_and_a_backup_brings_the_jobs_back(agen
     assert "1 job, 1 task" in restored.out
 
     n2.start()
-    agents.whole()
+    agents.round_up()
     for node, job in ((n1, of_n1), (n2, of_n2)):
         eventually("it runs on", lambda: node.task(job)["state"] == "running")  # noqa: B023
         assert node.task(job)["attempt"] == 1

@@ -59,12 +59,14 @@ def limit(folder: Path) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("take_room", [fill, limit])
-async def test_commits_wait_for_room_and_go_on(folder: Path, take_room: Callable[[Path], Callable[[], None]]) -> None:
+async def test_commits_wait_for_free_space_and_resume(
+    folder: Path, take_room: Callable[[Path], Callable[[], None]]
+) -> None:
     spare = SpaceReserve(folder / "ledger.spare", 1 << 20)
     assert spare.refill()
-    ledger = await SqliteLedger.open(folder / "ledger.db", spare=spare)
+    ledger = await SqliteLedger.open(folder / "ledger.db", reserve=spare)
     await ledger.commit([Put("t", str(row), b"") for row in range(ROWS)])
-    give_room = take_room(folder)
+    release_space = take_room(folder)
     written: list[int] = []
 
     async def write() -> None:
@@ -78,6 +80,6 @@ async def test_commits_wait_for_room_and_go_on(folder: Path, take_room: Callable
             while not spare.waiting:
                 await trio.sleep(0.05)
         assert len(written) < ROWS
-        give_room()
+        release_space()
     assert all(len(value) == 100_000 for value in (await ledger.load())["t"].values())
     await ledger.close()

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow]
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     """n1 runs everything, n2 is the home that loses its ledger."""
-    agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"}, sealed=True)
+    agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"}, encrypted=True)
     try:
         agents.start()
         yield agents
@@ -37,50 +37,50 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 def as_user(agents: Agents, name: str) -> None:
     """From now on n2 is asked by this user."""
-    key = read_keys(agents.folder / "n2.key").primary
+    key = read_keys(agents.directory / "n2.key").primary
     agents["n2"].token = Tokens(key).create(name, "user", time.time())
 
 
-def write(home: AgentProcess, text: str, kind: str = "batch") -> int:
+def submit_echo(home: AgentProcess, text: str, kind: str = "batch") -> int:
     """Submit a job that writes something, as soon as the home takes it."""
     script = f"echo {text}; [ {kind} = batch ] || exec sleep 600"
-    where = ["part=work"]
+    constraints = ["part=work"]
 
-    def taken() -> int:
+    def try_submit() -> int:
         try:
-            return home.submit(argv=["sh", "-c", script], kind=kind, constraints=where)
+            return home.submit(argv=["sh", "-c", script], kind=kind, constraints=constraints)
         except OSError:
             return 0
 
-    return int(eventually("the home takes a job", taken))
+    return int(eventually("the home takes a job", try_submit))
 
 
-def written(home: AgentProcess, job_id: int) -> str:
+def output_of(home: AgentProcess, job_id: int) -> str:
     assert home.wait(job_id)["state"] == "succeeded"
-    return str(home.read(f"/v1/jobs/{job_id}/logs").decode()).strip()
+    return str(home.from_metadata(f"/v1/jobs/{job_id}/logs").decode()).strip()
 
 
 def restart(agents: Agents) -> None:
     agents["n2"].start()
-    eventually("n2 answers", agents["n2"].answers)
+    eventually("n2 answers", agents["n2"].is_responding)
 
 
-def test_a_home_that_lost_its_directory_gives_no_id_again_and_takes_its_tasks_back(agents: Agents) -> None:
+def test_home_that_lost_its_directory_reuses_no_id_and_reclaims_its_tasks(agents: Agents) -> None:
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
-    hers = [write(home, f"secret-{number}") for number in range(3)]
-    assert [written(home, each) for each in hers] == ["secret-0", "secret-1", "secret-2"]
-    service = write(home, "serving", "service")
+    ana_jobs = [submit_echo(home, f"secret-{number}") for number in range(3)]
+    assert [output_of(home, each) for each in ana_jobs] == ["secret-0", "secret-1", "secret-2"]
+    service = submit_echo(home, "serving", "service")
     eventually("the service runs", lambda: home.task(service)["state"] == "running")
 
     home.kill()
-    home.data.rename(agents.folder / "aside")
+    home.data.rename(agents.directory / "aside")
     home.start()
     as_user(agents, "ben")
-    his = write(home, "ben")
-    assert his > max(*hers, service)
-    assert written(home, his) == "ben"
-    for job_id in (*hers, service):
+    ben_job = submit_echo(home, "ben")
+    assert ben_job > max(*ana_jobs, service)
+    assert output_of(home, ben_job) == "ben"
+    for job_id in (*ana_jobs, service):
         with pytest.raises(OSError, match="404"):
             home.get(f"/v1/jobs/{job_id}")
     orphans = eventually("n1 names what it runs", lambda: runner.node("n1")["orphans"])
@@ -88,33 +88,33 @@ def test_a_home_that_lost_its_directory_gives_no_id_again_and_takes_its_tasks_ba
 
     home.kill()
     shutil.rmtree(home.data)
-    (agents.folder / "aside").rename(home.data)
+    (agents.directory / "aside").rename(home.data)
     restart(agents)
     as_user(agents, "ana")
-    assert written(home, hers[0]) == "secret-0"
+    assert output_of(home, ana_jobs[0]) == "secret-0"
     eventually("n1 has no orphans", lambda: not runner.node("n1")["orphans"])
     assert home.task(service)["attempt"] == 1
-    assert write(home, "more") > his
+    assert submit_echo(home, "more") > ben_job
     home.cancel(service)
 
 
-def test_an_older_ledger_put_back_gives_no_id_again(agents: Agents) -> None:
+def test_restored_older_ledger_reuses_no_id(agents: Agents) -> None:
     home = agents["n2"]
     as_user(agents, "ana")
-    kept = write(home, "kept")
-    written(home, kept)
+    retained = submit_echo(home, "kept")
+    output_of(home, retained)
     for name in ("ledger.db", "ledger.db-wal"):
-        shutil.copy(home.data / name, agents.folder / name)
-    lost = [write(home, "lost") for _ in range(3)]
+        shutil.copy(home.data / name, agents.directory / name)
+    lost = [submit_echo(home, "lost") for _ in range(3)]
     home.kill()
     for name in ("ledger.db", "ledger.db-wal"):
-        shutil.copy(agents.folder / name, home.data / name)
+        shutil.copy(agents.directory / name, home.data / name)
     (home.data / "ledger.db-shm").unlink(missing_ok=True)
     home.start()
     as_user(agents, "ben")
-    assert write(home, "ben") > max(lost)
+    assert submit_echo(home, "ben") > max(lost)
     as_user(agents, "ana")
-    assert written(home, kept) == "kept"
+    assert output_of(home, retained) == "kept"
 
 
 def copy_disk(node: AgentProcess, to: Path) -> None:
@@ -126,58 +126,58 @@ def copy_disk(node: AgentProcess, to: Path) -> None:
         node.signal(signal.SIGCONT)
 
 
-def another(agents: Agents, name: str, data: Path) -> AgentProcess:
+def agent_like_n2(agents: Agents, name: str, data: Path) -> AgentProcess:
     """A further node, configured as n2 is, at free ports."""
-    model, (place,) = agents["n2"], endpoints(1, isolated=False)
+    model, (endpoint,) = agents["n2"], endpoints(1, isolated=False)
     text = model.config.read_text()
     gossip_port = text.split("[gossip]\nport = ")[1].split("\n")[0]
     for old, new in (
         (f'"{model.data}"', f'"{data}"'),
         ('name = "n2"', f'name = "{name}"'),
-        (f"[gossip]\nport = {gossip_port}", f"[gossip]\nport = {place.gossip_port}"),
-        (model.url.rpartition(":")[2], str(place.api_port)),
+        (f"[gossip]\nport = {gossip_port}", f"[gossip]\nport = {endpoint.gossip_port}"),
+        (model.url.rpartition(":")[2], str(endpoint.api_port)),
     ):
         text = text.replace(old, new)
-    config = agents.folder / f"{data.name}.toml"
+    config = agents.directory / f"{data.name}.toml"
     config.write_text(text)
-    return AgentProcess(config, data, f"http://127.0.0.1:{place.api_port}")
+    return AgentProcess(config, data, f"http://127.0.0.1:{endpoint.api_port}")
 
 
 @pytest.mark.parametrize("copied", [False, True])
-def test_a_second_node_of_a_living_ones_name_or_directory_does_not_start(copied: bool, agents: Agents) -> None:
+def test_node_with_name_or_directory_of_live_node_does_not_start(copied: bool, agents: Agents) -> None:
     """`copied`: its disk is the other's, and only the name was changed."""
     home = agents["n2"]
     as_user(agents, "ana")
-    job_id = write(home, "mine")
-    data = agents.folder / f"second-{copied}"
+    job_id = submit_echo(home, "mine")
+    data = agents.directory / f"second-{copied}"
     if copied:
         copy_disk(home, data)
-    second = another(agents, "n3" if copied else "n2", data)
+    second = agent_like_n2(agents, "n3" if copied else "n2", data)
     second.start()
     try:
         assert eventually("the second one ends", lambda: second.returncode) == 3
     finally:
         second.kill()
-    said = second.log()
-    assert ("it is a copy of node n2's" if copied else "another node of this name is alive") in said
-    assert written(home, job_id) == "mine"
+    log_tail = second.log()
+    assert ("it is a copy of node n2's" if copied else "another node of this name is alive") in log_tail
+    assert output_of(home, job_id) == "mine"
 
 
-def test_a_copy_that_could_ask_nobody_when_it_started_gives_way(agents: Agents) -> None:
+def test_clone_that_started_in_isolation_exits_when_it_meets_original(agents: Agents) -> None:
     """As a cloned machine that is cut off from all others at first."""
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
-    job_id = write(home, "mine")
-    assert written(home, job_id) == "mine"
-    data = agents.folder / f"clone-{job_id}"
+    job_id = submit_echo(home, "mine")
+    assert output_of(home, job_id) == "mine"
+    data = agents.directory / f"clone-{job_id}"
     copy_disk(home, data)
-    clone = another(agents, "n2", data)
+    clone = agent_like_n2(agents, "n2", data)
     clone.token = home.token
     try:
         for node in (home, runner):
             node.signal(signal.SIGSTOP)
         clone.start()
-        eventually("it serves alone", clone.answers)
+        eventually("it serves alone", clone.is_responding)
         for node in (home, runner):
             node.signal(signal.SIGCONT)
         assert eventually("the clone ends", lambda: clone.returncode) == 3
@@ -186,19 +186,19 @@ def test_a_copy_that_could_ask_nobody_when_it_started_gives_way(agents: Agents) 
             node.signal(signal.SIGCONT)
         clone.kill()
     assert "another node of this name is alive" in clone.log()
-    assert written(home, job_id) == "mine"
+    assert output_of(home, job_id) == "mine"
 
 
-def test_a_disk_that_was_set_back_to_a_snapshot_gives_no_id_again(agents: Agents) -> None:
+def test_disk_rolled_back_to_snapshot_reuses_no_id(agents: Agents) -> None:
     """Files are as they were, to their inodes: only other nodes know better."""
     home = agents["n2"]
     as_user(agents, "ana")
-    kept = write(home, "kept")
-    assert written(home, kept) == "kept"
+    retained = submit_echo(home, "kept")
+    assert output_of(home, retained) == "kept"
     (witness,) = home.data.glob("ledger.witness.*")
     files = [home.data / name for name in ("ledger.db", "ledger.db-wal", "ledger.db.lock", "gossip.json")]
     snapshot = {path: path.read_bytes() for path in files}
-    lost = [write(home, "lost") for _ in range(3)]
+    lost = [submit_echo(home, "lost") for _ in range(3)]
     eventually("n1 knows how far n2 has come", lambda: newest(agents, "n2") == split_job_id(lost[-1])[0])
     home.kill()
     for path, content in snapshot.items():
@@ -207,24 +207,24 @@ def test_a_disk_that_was_set_back_to_a_snapshot_gives_no_id_again(agents: Agents
     next(home.data.glob("ledger.witness.*")).rename(witness)
     home.start()
     as_user(agents, "ben")
-    assert write(home, "ben") > max(lost)
+    assert submit_echo(home, "ben") > max(lost)
     as_user(agents, "ana")
-    assert written(home, kept) == "kept"
+    assert output_of(home, retained) == "kept"
 
 
 def newest(agents: Agents, name: str) -> int:
     """The newest job of a node that n1 knows of."""
     text = agents["n1"].config.read_text()
     gossip_port = int(text.split("[gossip]\nport = ")[1].split("\n")[0])
-    keys = KeyRing(read_keys(agents.folder / "n1.key").primary, label="fofoca")
-    known = trio.run(NameCheck(GossipConfig(), keys, ("", 0)).ask, name, [("127.0.0.1", gossip_port)])
+    keys = KeyRing(read_keys(agents.directory / "n1.key").primary, label="fofoca")
+    known = trio.run(NameCheck(GossipConfig(), keys, ("", 0)).query, name, [("127.0.0.1", gossip_port)])
     return int(known.state.get(NEWEST, b"0"))
 
 
-def test_a_renamed_host_keeps_its_nodes_name_while_others_know_its_tasks_by_it(agents: Agents) -> None:
+def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) -> None:
     home = agents["n2"]
     as_user(agents, "ana")
-    service = write(home, "serving", "service")
+    service = submit_echo(home, "serving", "service")
     eventually("the service runs", lambda: home.task(service)["state"] == "running")
     home.kill()
     text = home.config.read_text()
@@ -241,12 +241,12 @@ def test_a_renamed_host_keeps_its_nodes_name_while_others_know_its_tasks_by_it(a
     home.cancel(service)
 
 
-def test_two_nodes_that_come_to_have_one_number_part_and_keep_their_jobs(agents: Agents) -> None:
+def test_nodes_with_same_number_resolve_conflict_and_keep_their_jobs(agents: Agents) -> None:
     """n2 left, nobody remembers it, and n3 takes its number; then n2 returns."""
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
-    job_id = write(home, "mine")
-    assert written(home, job_id) == "mine"
+    job_id = submit_echo(home, "mine")
+    assert output_of(home, job_id) == "mine"
     number = runner.node("n2")["number"]
     for node in (home, runner):
         node.signal(signal.SIGTERM)
@@ -254,22 +254,22 @@ def test_two_nodes_that_come_to_have_one_number_part_and_keep_their_jobs(agents:
     for name in ("gossip.json", "homes"):
         (runner.data / name).unlink()
     runner.start()
-    new = another(agents, "n3", agents.folder / "n3")
+    new = agent_like_n2(agents, "n3", agents.directory / "n3")
     new.token = runner.token
     new.start()
     agents.nodes["n3"] = new
-    eventually("n3 has n2's number", lambda: new.answers() and new.node("n3")["number"] == number)
+    eventually("n3 has n2's number", lambda: new.is_responding() and new.node("n3")["number"] == number)
     theirs = new.submit(argv=["true"])
     assert theirs % 1000 == number
     home.start()
 
-    def parted() -> bool:
+    def numbers_are_unique() -> bool:
         numbers = [each["number"] for each in runner.get("/v1/nodes") if each["state"] == "alive"]
         return len(numbers) == len(set(numbers)) == 3
 
-    eventually("each has a number of its own", parted)
-    eventually("n2 answers", home.answers)
-    assert written(home, job_id) == "mine"
-    for asked in (runner, new):
-        assert asked.get(f"/v1/jobs/{job_id}")["home"] == "n2"
-        assert asked.get(f"/v1/jobs/{theirs}")["home"] == "n3"
+    eventually("each has a number of its own", numbers_are_unique)
+    eventually("n2 answers", home.is_responding)
+    assert output_of(home, job_id) == "mine"
+    for observer in (runner, new):
+        assert observer.get(f"/v1/jobs/{job_id}")["home"] == "n2"
+        assert observer.get(f"/v1/jobs/{theirs}")["home"] == "n3"

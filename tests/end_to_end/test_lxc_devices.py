@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from node.base.host.devices.cdi import read_kinds
-from node.base.host.devices.device_instances import InstancePool, NoneFree, read_instances, rules
+from node.base.host.devices.device_instances import DevicePool, DevicesUnavailable, read_instances, rules
 from node.containers.allocations.resources.device_grants import DeviceGrants
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.resources import Resources
@@ -24,7 +24,7 @@ from scheduler.model.resources import Resources
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 FUSE, LOOP_CONTROL = os.makedev(10, 229), os.makedev(10, 237)
 """Opened, they do nothing."""
-DESCRIBED = """
+CDI_SPEC = """
 cdiVersion: 0.5.0
 kind: fofoca.test/gpu
 devices:
@@ -60,30 +60,30 @@ def gpus() -> Iterator[tuple[Path, Path]]:
 
 @pytest.fixture
 def public_folder() -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(prefix="fofoca-devices."))
-    folder.chmod(0o755)
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(prefix="fofoca-devices."))
+    directory.chmod(0o755)
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture(params=["at startup", "later"])
 async def host(
     gpus: tuple[Path, Path], program: tuple[str, ...], public_folder: Path, request: pytest.FixtureRequest
 ) -> AsyncIterator[Host]:
-    if lxc_obstacles() or shutil.which("busybox") is None:
+    if lxc_problems() or shutil.which("busybox") is None:
         pytest.skip("no containers here")
-    library, described = public_folder / "libtest.so.1.2", public_folder / "cdi"
+    library, cdi_directory = public_folder / "libtest.so.1.2", public_folder / "cdi"
     library.write_text("a library")
     (public_folder / "libtest.so.1").symlink_to(library.name)
-    described.mkdir()
-    (described / "test.yaml").write_text(DESCRIBED.format(one=gpus[0], two=gpus[1], library=library))
-    instances = read_instances({"gpu": "a100:fofoca.test/gpu"}, read_kinds([described]), find=False)
+    cdi_directory.mkdir()
+    (cdi_directory / "test.yaml").write_text(CDI_SPEC.format(one=gpus[0], two=gpus[1], library=library))
+    instances = read_instances({"gpu": "a100:fofoca.test/gpu"}, read_kinds([cdi_directory]), find=False)
     root = Path(tempfile.mkdtemp(prefix="fofoca-lxc."))
     root.chmod(0o711)
     initial = instances if request.param == "at startup" else {}
     runtime = LxcRuntime(root, program, f"fofoca-test-{os.getpid()}/{root.name[-8:]}", rules(initial))
     try:
-        grants = DeviceGrants(InstancePool(root / "devices.json", initial), runtime.features)
+        grants = DeviceGrants(DevicePool(root / "devices.json", initial), runtime.features)
         if not initial:
             runtime.allow_devices(rules(instances))
             await grants.update(instances)
@@ -101,23 +101,23 @@ async def output(host: Host, spec: ContainerSpec) -> str:
     return host.runtime.read_log(spec.name, "stdout", 0, 4096).data.decode()
 
 
-async def test_a_container_opens_its_own_device_and_has_no_other(host: Host, busybox_image: Path) -> None:
+async def test_container_opens_its_own_device_and_sees_no_other(host: Host, busybox_image: Path) -> None:
     opened = "dd if=$(echo /dev/fofoca-test*) count=0 2>/dev/null; echo $? $CUDA_VISIBLE_DEVICES $DESCRIBED"
-    look = f"ls /dev | grep fofoca; {opened}; cat $LD_LIBRARY_PATH/*1"
+    script = f"ls /dev | grep fofoca; {opened}; cat $LD_LIBRARY_PATH/*1"
     request = Resources(100, 32 << 20, (("gpu", 1), ("gpu/a100", 1)))
-    said = []
+    outputs = []
     for name in ("1.0.1", "1.1.1"):
-        spec = ContainerSpec(name=name, argv=("sh", "-c", look), rootfs=busybox_image, user_base=300_000)
-        own = await host.grants.add(spec, request)
-        said.append(await output(host, own))
+        spec = ContainerSpec(name=name, argv=("sh", "-c", script), rootfs=busybox_image, user_base=300_000)
+        granted_spec = await host.grants.add(spec, request)
+        outputs.append(await output(host, granted_spec))
         listed = host.runtime._cgroups.directory("devices", name)
         if listed is not None and (listed / "devices.list").exists():  # v1; on v2 a program of LXC's has the rules
             allowed = (listed / "devices.list").read_text()
             assert [each in allowed for each in ("c 10:229 rw", "c 10:237 rw")] == [name == "1.0.1", name == "1.1.1"]
     device = f"fofoca-test-{os.getpid()}"
-    assert said == [f"{device}-{number}\n0 0 yes\na library" for number in range(2)]
+    assert outputs == [f"{device}-{number}\n0 0 yes\na library" for number in range(2)]
     plain = ContainerSpec(name="1.2.1", argv=("ls", "/dev"), rootfs=busybox_image, user_base=300_000)
     assert device not in await output(host, await host.grants.add(plain, Resources(100, 32 << 20)))
     await host.grants.update({})
-    with pytest.raises(NoneFree):
+    with pytest.raises(DevicesUnavailable):
         await host.grants.add(plain, request)

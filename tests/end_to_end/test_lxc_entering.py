@@ -15,10 +15,10 @@ import pytest
 import trio
 
 from node.containers.allocations.monitoring.probes import probe
-from node.containers.allocations.sessions.exec_process import ExecRequest, Holders, Session
+from node.containers.allocations.sessions.exec_process import ExecRequest, ExecSession, SessionHolders
 from node.containers.runtime.errors import EnterError
 from node.containers.runtime.lxc.runtime import LxcRuntime
-from node.containers.runtime.session_holder import END, READ, RUNS
+from node.containers.runtime.session_holder import END, READ, RUNNING
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.spec import Session as HostSession
 from scheduler.model.spec.health import Health
@@ -42,129 +42,131 @@ def spec(image: Path, line: str, **changes: Any) -> ContainerSpec:
     )
 
 
-async def started(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
+async def start_container(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
     await runtime.prepare(wanted)
     await runtime.start(wanted)
 
 
-async def entered(runtime: LxcRuntime, line: str) -> str:
-    words = [*runtime.entrance("1.1.1").command, "sh", "-c", line]
+async def run_inside(runtime: LxcRuntime, line: str) -> str:
+    words = [*runtime.attach_command("1.1.1").command, "sh", "-c", line]
     done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False, stdin=b"")
     return (done.stdout + done.stderr).decode()
 
 
-def facts(status: str) -> dict[str, list[str]]:
+def confinement_fields(status: str) -> dict[str, list[str]]:
     lines = (line.partition(":") for line in status.splitlines())
     return {key: value.split() for key, _, value in lines if key in CONFINEMENT}
 
 
 @pytest.mark.parametrize("user", [{}, {"user": (1234, 50)}, {"user": (1234, 50), "groups": (44, 109)}])
-async def test_it_is_confined_as_the_container_itself(
+async def test_entering_command_is_confined_like_container(
     lxc_runtime: LxcRuntime, busybox_image: Path, user: dict[str, Any]
 ) -> None:
-    await started(lxc_runtime, spec(busybox_image, f"{OWN_STATUS}; exec sleep 60", **user))
+    await start_container(lxc_runtime, spec(busybox_image, f"{OWN_STATUS}; exec sleep 60", **user))
     with trio.fail_after(10):
-        while "uts:" not in (own := lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.decode()):
+        while "uts:" not in (container_status := lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.decode()):
             await trio.sleep(0.01)
-    status = await entered(lxc_runtime, OWN_STATUS)
-    assert facts(status) == facts(own)
-    assert facts(status)["Seccomp"] == ["2"]
+    status = await run_inside(lxc_runtime, OWN_STATUS)
+    assert confinement_fields(status) == confinement_fields(container_status)
+    assert confinement_fields(status)["Seccomp"] == ["2"]
     groups = status.replace("/.lxc\n", "/\n")  # the leaf that LXC makes on v2 for what enters, below the same limits
-    assert groups.partition("\n\n")[2] == own.partition("\n\n")[2], "control groups and namespaces"
+    assert groups.partition("\n\n")[2] == container_status.partition("\n\n")[2], "control groups and namespaces"
 
 
 async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """In the emulated guest this covers AppArmor 4, under which lxc-attach has its own label."""
-    await started(lxc_runtime, spec(busybox_image, "exec sleep 600"))
+    await start_container(lxc_runtime, spec(busybox_image, "exec sleep 600"))
     check = Health(command=("sh", "-c", "test -e /tmp/ready"), timeout_s=60.0)
     assert await probe(lxc_runtime, "1.1.1", "", check) == "exit code 1"
-    assert await entered(lxc_runtime, ": >/tmp/ready") == ""
+    assert await run_inside(lxc_runtime, ": >/tmp/ready") == ""
     assert await probe(lxc_runtime, "1.1.1", "", check) == ""
 
 
-async def test_the_kernel_ends_it_as_soon_as_the_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_entering_command_has_containers_oom_score(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """When memory runs out; also what ran before that was changed."""
     line = "cat /proc/self/oom_score_adj"
     wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
-    await started(lxc_runtime, wanted)
-    assert await entered(lxc_runtime, line) == "700\n"
+    await start_container(lxc_runtime, wanted)
+    assert await run_inside(lxc_runtime, line) == "700\n"
     await lxc_runtime.update(replace(wanted, oom_score=20))
-    assert await entered(lxc_runtime, line) == "20\n"
+    assert await run_inside(lxc_runtime, line) == "20\n"
     await trio.sleep(1.0)
     output = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
     assert (output[0], output[-1]) == ("700", "20")
 
 
-async def test_it_gets_no_descriptor_and_no_variable_of_ours(
+async def test_entering_command_inherits_no_descriptors_or_variables(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OURS", "secret")
-    await started(lxc_runtime, spec(busybox_image, "sleep 60"))
+    await start_container(lxc_runtime, spec(busybox_image, "sleep 60"))
     with tempfile.TemporaryFile() as ours:
         os.set_inheritable(ours.fileno(), True)
-        output = await entered(lxc_runtime, "ls /proc/self/fd; env")
+        output = await run_inside(lxc_runtime, "ls /proc/self/fd; env")
     assert [word for word in output.split() if word.isdigit()] == ["0", "1", "2", "3"], "3 is the listed folder itself"
     assert "WORD=given" in output
     assert "OURS" not in output
 
 
-async def test_what_it_starts_counts_against_the_containers_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    await started(lxc_runtime, spec(busybox_image, "sleep 60"))
-    await entered(lxc_runtime, "for i in $(seq 40); do sleep 5 >/dev/null 2>&1 & done")
+async def test_entering_commands_children_count_against_pid_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    await start_container(lxc_runtime, spec(busybox_image, "sleep 60"))
+    await run_inside(lxc_runtime, "for i in $(seq 40); do sleep 5 >/dev/null 2>&1 & done")
     assert lxc_runtime.usage()["1.1.1"].pids <= 20
 
 
-async def test_a_frozen_container_keeps_its_memory_and_is_not_entered(
+async def test_frozen_container_keeps_its_memory_and_cannot_be_entered(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    await started(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
+    await start_container(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
     await trio.sleep(0.1)
     await lxc_runtime.freeze("1.1.1")
     await trio.sleep(0.02)
-    stood = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size
+    frozen_size = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size
     memory_bytes = lxc_runtime.usage()["1.1.1"].memory_bytes
     await trio.sleep(0.1)
-    assert lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == stood
+    assert lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size
     assert lxc_runtime.usage()["1.1.1"].memory_bytes > memory_bytes // 2
     with pytest.raises(EnterError, match="frozen"):
-        lxc_runtime.entrance("1.1.1")
+        lxc_runtime.attach_command("1.1.1")
     with trio.fail_after(0.1):
         await lxc_runtime.thaw("1.1.1")
     with trio.fail_after(5):
-        while lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == stood:
+        while lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size:
             await trio.sleep(0.005)
     counted = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.split()
     assert counted == [b"%d" % number for number in range(1, len(counted) + 1)]
 
 
 @pytest.mark.parametrize("trick", ["ln -s /etc /out", "mkdir /out && ln -s ../../../../etc/shadow /out/shadow"])
-async def test_a_copy_follows_links_inside_alone(lxc_runtime: LxcRuntime, busybox_image: Path, trick: str) -> None:
-    await started(lxc_runtime, spec(busybox_image, f"{trick}; echo done; exec sleep 60"))
+async def test_copy_follows_symlinks_only_inside_container(
+    lxc_runtime: LxcRuntime, busybox_image: Path, trick: str
+) -> None:
+    await start_container(lxc_runtime, spec(busybox_image, f"{trick}; echo done; exec sleep 60"))
     with trio.fail_after(5):
         while not lxc_runtime.read_log("1.1.1", "stdout", 0, 10).data:
             await trio.sleep(0.01)
-    files = lxc_runtime.entrance("1.1.1").files
+    files = lxc_runtime.attach_command("1.1.1").files
     for path in ("/out", "/out/shadow"):
         done = await trio.run_process([*files, "get", path], capture_stdout=True, capture_stderr=True, check=False)
         assert Path("/etc/shadow").read_bytes() not in done.stdout
 
 
-async def test_a_copy_that_outlives_its_container_reaches_no_other(
+async def test_copy_that_outlives_its_container_reaches_no_other_container(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     first = spec(busybox_image, "exec sleep 60")
-    await started(lxc_runtime, first)
+    await start_container(lxc_runtime, first)
     pipe, sent = subprocess.PIPE, io.BytesIO()
     with tarfile.open(fileobj=sent, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("planted"))
-    with subprocess.Popen([*lxc_runtime.entrance("1.1.1").files, "put", "/"], stdin=pipe, stderr=pipe) as copying:
+    with subprocess.Popen([*lxc_runtime.attach_command("1.1.1").files, "put", "/"], stdin=pipe, stderr=pipe) as copying:
         with trio.fail_after(10):
             while os.readlink(f"/proc/{copying.pid}/ns/mnt") == os.readlink("/proc/self/ns/mnt"):
                 await trio.sleep(0.01)
         await lxc_runtime.remove("1.1.1")
-        await started(lxc_runtime, replace(first, name="2.1.1"))
+        await start_container(lxc_runtime, replace(first, name="2.1.1"))
         copying.communicate(sent.getvalue(), timeout=10)
-    words = [*lxc_runtime.entrance("2.1.1").command, "ls", "/"]
+    words = [*lxc_runtime.attach_command("2.1.1").command, "ls", "/"]
     listing = await trio.run_process(words, capture_stdout=True, stdin=b"")
     assert b"etc" in listing.stdout
     assert b"planted" not in listing.stdout
@@ -178,17 +180,17 @@ async def test_a_copy_that_outlives_its_container_reaches_no_other(
 async def test_command_can_open_its_standard_streams_by_path(
     lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path, user: dict[str, Any]
 ) -> None:
-    await started(lxc_runtime, spec(busybox_image, "exec sleep 60", **user))
+    await start_container(lxc_runtime, spec(busybox_image, "exec sleep 60", **user))
     line = ": </dev/stdin && : >/dev/stderr && echo opened $TERM >/dev/stdout"
-    holders = Holders(tmp_path)
+    holders = SessionHolders(tmp_path)
     with_terminal = b"opened" if "session" in user else b"opened xterm"  # a host user has the job's own environment
     for tty, expected in ((False, b"opened"), (True, with_terminal)):
-        words = [*lxc_runtime.entrance("1.1.1", tty=tty).command, "sh", "-c", line]
-        await holders.start(f"{tty}", words, Session("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
-        code, output, errors = RUNS, b"", b""
-        while code == RUNS:
-            code, more, more_errors = await holders.ask(f"{tty}", READ, len(output), len(errors), 10.0)
+        words = [*lxc_runtime.attach_command("1.1.1", tty=tty).command, "sh", "-c", line]
+        await holders.start(f"{tty}", words, ExecSession("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
+        code, output, errors = RUNNING, b"", b""
+        while code == RUNNING:
+            code, more, more_errors = await holders.request(f"{tty}", READ, len(output), len(errors), 10.0)
             output, errors = output + more, errors + more_errors
-        await holders.ask(f"{tty}", END)
+        await holders.request(f"{tty}", END)
         assert (code, output.strip(), errors) == (0, expected, b"")
     holders.close()

@@ -19,7 +19,7 @@ from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import masked_paths, seccomp
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import CAPABILITIES, Privileges
-from tests.end_to_end.inside import Inside
+from tests.end_to_end.inside import ContainerShell
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SOURCE = Path(__file__).with_name("attempts.c")
@@ -48,18 +48,18 @@ def armed_image(busybox_image: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def inside(lxc_runtime: LxcRuntime, armed_image: Path) -> Inside:
-    return Inside(lxc_runtime, armed_image)
+def inside(lxc_runtime: LxcRuntime, armed_image: Path) -> ContainerShell:
+    return ContainerShell(lxc_runtime, armed_image)
 
 
-async def test_no_system_call_leads_out(inside: Inside) -> None:
+async def test_no_system_call_escapes_container(inside: ContainerShell) -> None:
     _, output = await inside.run("; ".join(f"attempts {name}" for name in NAMES))
-    told = {line.split(":")[0] for line in output.splitlines()}
+    reported = {line.split(":")[0] for line in output.splitlines()}
     assert "got through" not in output
-    assert told == set(NAMES), output
+    assert reported == set(NAMES), output
 
 
-async def test_no_system_call_leads_out_with_every_capability_an_operator_could_allow(inside: Inside) -> None:
+async def test_no_system_call_escapes_with_all_grantable_capabilities(inside: ContainerShell) -> None:
     """Capabilities count in the user namespace alone, and the filter stays."""
     names = [name for name in NAMES if name not in ("raw-socket", "packet-socket", "sethostname-of-host", "root-again")]
     wide = Privileges((*CAPABILITIES, "mknod", "net_admin", "net_raw", "sys_admin", "sys_module", "sys_ptrace"))
@@ -68,19 +68,19 @@ async def test_no_system_call_leads_out_with_every_capability_an_operator_could_
     assert {line.split(":")[0] for line in output.splitlines()} == set(names)
 
 
-async def test_programs_are_traced_inside_but_not_by_who_could_trace_what_enters(inside: Inside) -> None:
+async def test_ptrace_works_inside_unless_it_could_trace_entering_commands(inside: ContainerShell) -> None:
     _, output = await inside.run("attempts ptrace")
     assert output == "ptrace got through\n"
     _, output = await inside.run("attempts ptrace", privileges=Privileges((*CAPABILITIES, "sys_ptrace")))
     assert "got through" not in output
 
 
-async def test_who_enters_a_container_is_confined_as_it_is(inside: Inside) -> None:
+async def test_entering_command_cannot_escape_container(inside: ContainerShell) -> None:
     spec = inside.spec("sleep 60")
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
     line = "; ".join(f"attempts {name}" for name in NAMES)
-    entering = [*inside.runtime.entrance(spec.name).command, "sh", "-c", f"cat /proc/self/status; {line}; env"]
+    entering = [*inside.runtime.attach_command(spec.name).command, "sh", "-c", f"cat /proc/self/status; {line}; env"]
     entered = await trio.run_process(entering, capture_stdout=True, capture_stderr=True, check=False)
     output = entered.stdout.decode()
     fields = dict(line.split(":\t", 1) for line in output.splitlines() if ":\t" in line)
@@ -90,7 +90,7 @@ async def test_who_enters_a_container_is_confined_as_it_is(inside: Inside) -> No
     assert "PYTEST" not in output
 
 
-async def test_raw_sockets_open_where_they_were_granted_alone(inside: Inside) -> None:
+async def test_raw_sockets_open_only_where_granted(inside: ContainerShell) -> None:
     granted = Privileges((*CAPABILITIES, "net_raw"))
     _, output = await inside.run("attempts raw-socket", privileges=granted)
     assert output == "raw-socket got through\n"
@@ -98,22 +98,22 @@ async def test_raw_sockets_open_where_they_were_granted_alone(inside: Inside) ->
     assert int(output.split()[1], 16) == 0
 
 
-async def test_what_proc_and_sys_tell_of_the_host_reads_as_empty(inside: Inside) -> None:
+async def test_host_information_in_proc_and_sys_reads_as_empty(inside: ContainerShell) -> None:
     """Of each that this kernel has: the mask holds, or the kernel refuses; /proc/keys shows that masks do."""
-    files, folders = (" ".join(paths) for paths in masked_paths.files_and_folders(()))
+    files, directories = (" ".join(paths) for paths in masked_paths.files_and_directories(()))
     _, output = await inside.run(
         f"for each in {files}; do test -e $each && echo $each $(head -c 100 $each 2>/dev/null | wc -c); done;"
-        f"for each in {folders}; do test -e $each && echo $each $(ls -A $each | wc -l); done;"
+        f"for each in {directories}; do test -e $each && echo $each $(ls -A $each | wc -l); done;"
         "grep -c /proc/keys /proc/mounts"
     )
     lines = [line.split() for line in output.splitlines()]
     assert lines[-1] == ["1"], output
-    told = dict(lines[:-1])
-    assert set(told.values()) == {"0"}, told
-    assert {"/proc/keys", "/proc/kcore", "/sys/firmware"} & set(told)
+    sizes = dict(lines[:-1])
+    assert set(sizes.values()) == {"0"}, sizes
+    assert {"/proc/keys", "/proc/kcore", "/sys/firmware"} & set(sizes)
 
 
-async def test_a_job_can_mask_further_paths_of_proc_and_sys(inside: Inside) -> None:
+async def test_job_can_mask_additional_paths_in_proc_and_sys(inside: ContainerShell) -> None:
     line = "wc -c < /proc/version; ls /sys/kernel | wc -l; cat /proc/uptime | wc -l"
     plain = (await inside.run(line))[1].split()
     masked = (await inside.run(line, privileges=Privileges(masked_paths=("/proc/version", "/sys/kernel"))))[1].split()
@@ -146,16 +146,16 @@ async def test_a_job_can_mask_further_paths_of_proc_and_sys(inside: Inside) -> N
         "dmesg",
     ],
 )
-async def test_a_shell_gets_nothing_of_the_host(inside: Inside, line: str) -> None:
-    ending, output = await inside.run(line)
-    assert ending.exit_code != 0, output
+async def test_shell_cannot_access_host(inside: ContainerShell, line: str) -> None:
+    exit_status, output = await inside.run(line)
+    assert exit_status.exit_code != 0, output
 
 
-async def test_a_custom_filter_is_the_one_that_holds(inside: Inside, tmp_path: Path) -> None:
+async def test_custom_seccomp_filter_is_enforced(inside: ContainerShell, tmp_path: Path) -> None:
     tight = tmp_path / "tight.seccomp"
     tight.write_text(seccomp.profile() + "mkdir errno 1\nmkdirat errno 1\n")
-    ending, output = await inside.run("echo before; mkdir /x", privileges=Privileges(seccomp=tight))
-    assert ending.exit_code == 1
+    exit_status, output = await inside.run("echo before; mkdir /x", privileges=Privileges(seccomp=tight))
+    assert exit_status.exit_code == 1
     assert output.startswith("before\n")
     assert "not permitted" in output
 
@@ -168,30 +168,30 @@ async def test_a_custom_filter_is_the_one_that_holds(inside: Inside, tmp_path: P
         "2\ndenylist\n[all]\nsendmsg errno 11\nsendto errno 11\nwrite errno 11\nexecve errno 11\n",
     ],
 )
-async def test_a_filter_too_tight_for_a_start_is_told_and_does_not_hang(
-    inside: Inside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, filter_text: str
+async def test_filter_too_strict_for_startup_is_reported_and_does_not_hang(
+    inside: ContainerShell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, filter_text: str
 ) -> None:
     """LXC sets the filter before its own last steps; what it can't say any more, the supervisor's time-out does."""
     monkeypatch.setattr("node.containers.runtime.lxc.runtime.START_TIMEOUT_S", 2.0)
     tight = tmp_path / "tight.seccomp"
     tight.write_text(filter_text)
-    told: str | None
+    failure: str | None
     with trio.fail_after(20):
         try:
-            told = (await inside.run("true", privileges=Privileges(seccomp=tight)))[0].error
+            failure = (await inside.run("true", privileges=Privileges(seccomp=tight)))[0].error
         except StartError as error:
-            told = error.reason
-    assert told
+            failure = error.reason
+    assert failure
 
 
-async def test_a_filter_that_is_none_is_told(inside: Inside, tmp_path: Path) -> None:
+async def test_invalid_seccomp_filter_is_reported(inside: ContainerShell, tmp_path: Path) -> None:
     broken = tmp_path / "broken.seccomp"
     broken.write_text("no filter\n")
     with pytest.raises(StartError, match="seccomp"):
         await inside.run("true", privileges=Privileges(seccomp=broken))
 
 
-async def test_bombs_of_all_kinds_leave_a_neighbour_alone(inside: Inside) -> None:
+async def test_resource_bombs_do_not_affect_neighbour(inside: ContainerShell) -> None:
     """Processes, memory, output and open files at once; the neighbour goes on counting."""
     neighbour = inside.spec("i=0; while :; do i=$((i+1)); echo $i; sleep 0.1; done")
     await inside.runtime.prepare(neighbour)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import trio
 
-from node.base.host.cgroups import CgroupError, DiskRate, HugePageLimit, MoreLimits
+from node.base.host.cgroups import CgroupError, DiskRate, ExtraLimits, HugePageLimit
 from node.base.host.devices.block_devices import whole_disk
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
@@ -23,7 +23,7 @@ from node.base.host.swap import read_swap
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import StartError, UpdateError
-from node.containers.runtime.limits import FurtherLimits, hard_maximum, set_rlimits
+from node.containers.runtime.limits import AdditionalLimits, hard_maximum, set_rlimits
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.paths import OPEN_FILES_HARD
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -37,19 +37,19 @@ DISK = whole_disk(Path(tempfile.gettempdir()))
 SPINNING = ("sh", "-c", "while :; do :; done & while :; do :; done")
 
 
-def spec(image: Path, groups: MoreLimits | None = None, **changes: Any) -> ContainerSpec:
+def spec(image: Path, groups: ExtraLimits | None = None, **changes: Any) -> ContainerSpec:
     further = {key: changes.pop(key) for key in ("devices", "rlimits") if key in changes}
     fields: dict[str, Any] = {"name": "1.1.1", "argv": ("sleep", "60"), "rootfs": image, "user_base": 300_000}
-    limits = FurtherLimits(groups=groups or MoreLimits(), **further)
+    limits = AdditionalLimits(groups=groups or ExtraLimits(), **further)
     return ContainerSpec(**{**fields, "limits": limits, **changes})
 
 
-async def started(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
+async def start_container(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
     await runtime.prepare(wanted)
     await runtime.start(wanted)
 
 
-def shown(runtime: LxcRuntime, controller: str, *names: str, name: str = "1.1.1") -> str:
+def read_control_file(runtime: LxcRuntime, controller: str, *names: str, name: str = "1.1.1") -> str:
     """What the file says that holds, of whichever name this kernel has; of memory and pids what is read inside."""
     payload = runtime._cgroups.directory(controller, name)
     assert payload is not None
@@ -57,14 +57,14 @@ def shown(runtime: LxcRuntime, controller: str, *names: str, name: str = "1.1.1"
     return next((group / each).read_text().strip() for each in names if (group / each).exists())
 
 
-def needs(runtime: LxcRuntime, ability: str) -> None:
-    if ability not in runtime._cgroups.abilities():
+def skip_unless_supported(runtime: LxcRuntime, ability: str) -> None:
+    if ability not in runtime._cgroups.supported_settings():
         pytest.skip(f"this kernel has no {ability}")
 
 
-async def test_what_it_can_do_is_what_the_layout_says(lxc_runtime: LxcRuntime) -> None:
-    layout, abilities = lxc_runtime._cgroups.layout, lxc_runtime._cgroups.abilities()
-    memory = layout.having("memory")
+async def test_capabilities_match_cgroup_layout(lxc_runtime: LxcRuntime) -> None:
+    layout, abilities = lxc_runtime._cgroups.layout, lxc_runtime._cgroups.supported_settings()
+    memory = layout.hierarchy_for("memory")
     assert memory is not None
     assert abilities >= {"memory", "cpu", "pids"}
     assert ("swappiness" in abilities) == (not memory.unified)
@@ -72,21 +72,21 @@ async def test_what_it_can_do_is_what_the_layout_says(lxc_runtime: LxcRuntime) -
 
 
 async def test_soft_limit_and_swap_are_set(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "soft")
-    groups = MoreLimits(memory_soft_bytes=8 << 20, swap_bytes=16 << 20)
-    await started(lxc_runtime, spec(busybox_image, groups, memory_bytes=32 << 20))
-    assert shown(lxc_runtime, "memory", "memory.soft_limit_in_bytes", "memory.low") == str(8 << 20)
-    assert shown(lxc_runtime, "memory", "memory.memsw.limit_in_bytes", "memory.swap.max") in (
+    skip_unless_supported(lxc_runtime, "soft")
+    groups = ExtraLimits(memory_soft_bytes=8 << 20, swap_bytes=16 << 20)
+    await start_container(lxc_runtime, spec(busybox_image, groups, memory_bytes=32 << 20))
+    assert read_control_file(lxc_runtime, "memory", "memory.soft_limit_in_bytes", "memory.low") == str(8 << 20)
+    assert read_control_file(lxc_runtime, "memory", "memory.memsw.limit_in_bytes", "memory.swap.max") in (
         str(48 << 20),
         str(16 << 20),
     )
 
 
-async def test_without_swap_memory_is_all_there_is(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_memory_limit_is_hard_without_swap(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     hog = ("sh", "-c", "dd if=/dev/zero of=/dev/null bs=48M count=1")
-    await started(lxc_runtime, spec(busybox_image, argv=hog, memory_bytes=32 << 20))
-    ending = await lxc_runtime.wait("1.1.1")
-    assert ending.oom_killed or ending.exit_code == 137
+    await start_container(lxc_runtime, spec(busybox_image, argv=hog, memory_bytes=32 << 20))
+    exit_status = await lxc_runtime.wait("1.1.1")
+    assert exit_status.oom_killed or exit_status.exit_code == 137
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def swap(tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("swap")
-async def test_a_frozen_container_is_swapped_out_and_goes_on_with_its_own_limits(
+async def test_frozen_container_is_swapped_out_and_resumes_with_its_limits(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     script = (
@@ -115,18 +115,18 @@ async def test_a_frozen_container_is_swapped_out_and_goes_on_with_its_own_limits
         "trap 'tail -c 6 held | grep -q whole; exit $?' USR1; echo full; sleep 600 & wait"
     )
     sizes = {"memory_bytes": 64 << 20, "tmpfs_bytes": 32 << 20}
-    await started(lxc_runtime, spec(busybox_image, None, argv=("sh", "-c", script), **sizes))
+    await start_container(lxc_runtime, spec(busybox_image, None, argv=("sh", "-c", script), **sizes))
     with trio.fail_after(120):
         while not lxc_runtime.read_log("1.1.1", "stdout", 0, 100).data:
             await trio.sleep(0.05)
-    squeezer, swap_files = lxc_runtime.squeezer, ("memory.memsw.limit_in_bytes", "memory.swap.max")
+    squeezer, swap_files = lxc_runtime.throttler, ("memory.memsw.limit_in_bytes", "memory.swap.max")
     assert squeezer is not None
-    held, own = squeezer.needed_bytes("1.1.1"), shown(lxc_runtime, "memory", *swap_files)
+    held, swap_limit = squeezer.needed_bytes("1.1.1"), read_control_file(lxc_runtime, "memory", *swap_files)
     await lxc_runtime.freeze("1.1.1")
     assert squeezer.swap_free_bytes() > held > 14 << 20
     squeezer.swap_out("1.1.1")
     assert squeezer.needed_bytes("1.1.1") < held // 4
-    assert shown(lxc_runtime, "memory", *swap_files) == own
+    assert read_control_file(lxc_runtime, "memory", *swap_files) == swap_limit
     await lxc_runtime.thaw("1.1.1")
     await lxc_runtime.signal("1.1.1", "USR1", "command")
     assert (await lxc_runtime.wait("1.1.1")).exit_code == 0
@@ -135,127 +135,128 @@ async def test_a_frozen_container_is_swapped_out_and_goes_on_with_its_own_limits
 @pytest.mark.parametrize(
     ("ability", "groups", "file", "value"),
     [
-        ("swappiness", MoreLimits(swappiness=7), "memory.swappiness", "7"),
-        ("oom-group", MoreLimits(oom_group=True), "memory.oom.group", "1"),
-        ("high", MoreLimits(memory_high_bytes=16 << 20), "memory.high", str(16 << 20)),
+        ("swappiness", ExtraLimits(swappiness=7), "memory.swappiness", "7"),
+        ("oom-group", ExtraLimits(oom_group=True), "memory.oom.group", "1"),
+        ("high", ExtraLimits(memory_high_bytes=16 << 20), "memory.high", str(16 << 20)),
     ],
 )
-async def test_what_only_one_version_has_is_set_there_and_refused_elsewhere(
-    lxc_runtime: LxcRuntime, busybox_image: Path, ability: str, groups: MoreLimits, file: str, value: str
+async def test_version_specific_memory_setting_is_applied_where_supported(
+    lxc_runtime: LxcRuntime, busybox_image: Path, ability: str, groups: ExtraLimits, file: str, value: str
 ) -> None:
-    needs(lxc_runtime, ability)
-    await started(lxc_runtime, spec(busybox_image, groups))
-    assert shown(lxc_runtime, "memory", file) == value
+    skip_unless_supported(lxc_runtime, ability)
+    await start_container(lxc_runtime, spec(busybox_image, groups))
+    assert read_control_file(lxc_runtime, "memory", file) == value
 
 
 async def test_huge_pages_are_limited_by_size(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "hugetlb-2MB")
-    await started(lxc_runtime, spec(busybox_image, MoreLimits(huge_pages=(HugePageLimit("2MB", 4 << 20),))))
-    assert shown(lxc_runtime, "hugetlb", "hugetlb.2MB.rsvd.limit_in_bytes", "hugetlb.2MB.rsvd.max") == str(4 << 20)
+    skip_unless_supported(lxc_runtime, "hugetlb-2MB")
+    await start_container(lxc_runtime, spec(busybox_image, ExtraLimits(huge_pages=(HugePageLimit("2MB", 4 << 20),))))
+    assert read_control_file(lxc_runtime, "hugetlb", "hugetlb.2MB.rsvd.limit_in_bytes", "hugetlb.2MB.rsvd.max") == str(
+        4 << 20
+    )
 
 
-async def test_the_period_is_the_one_asked_for_and_the_quota_is_felt(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
-    wanted = spec(busybox_image, MoreLimits(cpu_period_us=20_000), argv=SPINNING, cpu_limit_milli=300)
-    await started(lxc_runtime, wanted)
-    before_ns, began_s = lxc_runtime.usage()["1.1.1"].cpu_ns, trio.current_time()
+async def test_cpu_period_is_set_and_quota_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    wanted = spec(busybox_image, ExtraLimits(cpu_period_us=20_000), argv=SPINNING, cpu_limit_milli=300)
+    await start_container(lxc_runtime, wanted)
+    before_ns, started_s = lxc_runtime.usage()["1.1.1"].cpu_ns, trio.current_time()
     await trio.sleep(1.0)
-    used = (lxc_runtime.usage()["1.1.1"].cpu_ns - before_ns) / 1e9 / (trio.current_time() - began_s)
+    used = (lxc_runtime.usage()["1.1.1"].cpu_ns - before_ns) / 1e9 / (trio.current_time() - started_s)
     assert used < 0.4, "0.3 cores were allowed"
-    assert shown(lxc_runtime, "cpu", "cpu.cfs_period_us", "cpu.max").split()[-1] == "20000"
+    assert read_control_file(lxc_runtime, "cpu", "cpu.cfs_period_us", "cpu.max").split()[-1] == "20000"
 
 
-async def test_it_runs_on_its_cores_alone(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "cpuset")
+async def test_container_runs_only_on_its_cores(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    skip_unless_supported(lxc_runtime, "cpuset")
     last = max(os.sched_getaffinity(0))
-    await started(lxc_runtime, spec(busybox_image, MoreLimits(cores=(last,), memory_nodes=(0,))))
-    assert shown(lxc_runtime, "cpuset", "cpuset.cpus") == str(last)
-    assert shown(lxc_runtime, "cpuset", "cpuset.mems") == "0"
+    await start_container(lxc_runtime, spec(busybox_image, ExtraLimits(cores=(last,), memory_nodes=(0,))))
+    assert read_control_file(lxc_runtime, "cpuset", "cpuset.cpus") == str(last)
+    assert read_control_file(lxc_runtime, "cpuset", "cpuset.mems") == "0"
     assert all(os.sched_getaffinity(pid) == {last} for pid in lxc_runtime._cgroups.payload_processes("1.1.1"))
 
 
-async def test_owned_cores_are_left_by_all_who_run_and_come_back_at_the_end(
+async def test_exclusive_cores_are_taken_from_running_containers_and_returned(
     lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path
 ) -> None:
-    needs(lxc_runtime, "cpuset")
+    skip_unless_supported(lxc_runtime, "cpuset")
     if len(usable := os.sched_getaffinity(0)) < 2:
         pytest.skip("one core alone can't be shared out")
     pool = CorePool(tmp_path / "cores.json", cores_by_memory_node(), len(usable) - 1)
     limiter = Limiter(LimitPolicy(), pool, lxc_runtime.features, lxc_runtime.update)
 
-    def on(name: str) -> set[int]:
+    def cores_of(name: str) -> set[int]:
         return {core for pid in lxc_runtime._cgroups.payload_processes(name) for core in os.sched_getaffinity(pid)}
 
-    for name, asked in (("1.1.1", Limits()), ("2.1.1", Limits(exclusive_cores=1))):
-        wanted = await limiter.add(spec(busybox_image, name=name, argv=SPINNING, user_base=300_000), asked)
-        await started(lxc_runtime, wanted)
-        await limiter.started(wanted, asked)
+    for name, requested in (("1.1.1", Limits()), ("2.1.1", Limits(exclusive_cores=1))):
+        wanted = await limiter.add(spec(busybox_image, name=name, argv=SPINNING, user_base=300_000), requested)
+        await start_container(lxc_runtime, wanted)
+        await limiter.started(wanted, requested)
     (owned,) = pool.holders()["2.1.1"]
-    assert on("2.1.1") == {owned}
-    assert on("1.1.1") == usable - {owned}
+    assert cores_of("2.1.1") == {owned}
+    assert cores_of("1.1.1") == usable - {owned}
     again = CorePool(tmp_path / "cores.json", cores_by_memory_node(), len(usable) - 1)
     assert again.holders() == {"2.1.1": (owned,)}
     await lxc_runtime.remove("2.1.1")
     await limiter.ended("2.1.1")
-    assert on("1.1.1") == usable
+    assert cores_of("1.1.1") == usable
 
 
-async def test_a_core_that_is_not_there_fails_the_start_with_the_reason(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
-    needs(lxc_runtime, "cpuset")
+async def test_nonexistent_core_fails_start_with_reason(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    skip_unless_supported(lxc_runtime, "cpuset")
     with pytest.raises(StartError, match=r"cpuset\.cpus=4000"):
-        await lxc_runtime.prepare(spec(busybox_image, MoreLimits(cores=(4000,))))
+        await lxc_runtime.prepare(spec(busybox_image, ExtraLimits(cores=(4000,))))
 
 
 @pytest.mark.skipif(DISK is None, reason="the temporary directory is on no disk")
-async def test_writes_to_the_disk_are_throttled(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "disk")
+async def test_disk_writes_are_throttled(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    skip_unless_supported(lxc_runtime, "disk")
     assert DISK is not None
     writing = ("sh", "-c", "dd if=/dev/zero of=/big bs=1M count=3 oflag=direct")
-    groups = MoreLimits(disks=(DiskRate(DISK, write_bytes=2 << 20),))
-    began_s = trio.current_time()
-    await started(lxc_runtime, spec(busybox_image, groups, argv=writing, memory_bytes=64 << 20))
-    assert shown(lxc_runtime, "blkio" if lxc_runtime._cgroups.layout.having("blkio") else "io",
+    groups = ExtraLimits(disks=(DiskRate(DISK, write_bytes=2 << 20),))
+    started_s = trio.current_time()
+    await start_container(lxc_runtime, spec(busybox_image, groups, argv=writing, memory_bytes=64 << 20))
+    assert read_control_file(lxc_runtime, "blkio" if lxc_runtime._cgroups.layout.hierarchy_for("blkio") else "io",
                  "blkio.throttle.write_bps_device", "io.max").startswith(f"{DISK} ")  # fmt: skip
     with trio.fail_after(20):
         assert (await lxc_runtime.wait("1.1.1")).exit_code == 0
-    assert trio.current_time() - began_s > 0.9
+    assert trio.current_time() - started_s > 0.9
 
 
-async def test_all_rates_of_a_disk_are_read_back(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "disk")
+async def test_all_disk_rates_are_read_back(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    skip_unless_supported(lxc_runtime, "disk")
     if DISK is None:
         pytest.skip("the temporary directory is on no disk")
     rates = DiskRate(DISK, read_bytes=1 << 20, write_bytes=2 << 20, read_ops=100, write_ops=200)
-    await started(lxc_runtime, spec(busybox_image, MoreLimits(disks=(rates,))))
-    assert lxc_runtime._cgroups.mismatch("1.1.1", group_limits(spec(busybox_image, MoreLimits(disks=(rates,))))) is None
+    await start_container(lxc_runtime, spec(busybox_image, ExtraLimits(disks=(rates,))))
+    assert (
+        lxc_runtime._cgroups.find_mismatch("1.1.1", group_limits(spec(busybox_image, ExtraLimits(disks=(rates,)))))
+        is None
+    )
     await lxc_runtime.update(spec(busybox_image))
-    freed = shown(lxc_runtime, "blkio" if lxc_runtime._cgroups.layout.having("blkio") else "io",
+    freed = read_control_file(lxc_runtime, "blkio" if lxc_runtime._cgroups.layout.hierarchy_for("blkio") else "io",
                   "blkio.throttle.read_bps_device", "io.max")  # fmt: skip
     assert freed == ""
 
 
-async def test_its_weight_at_the_disk_is_set(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    needs(lxc_runtime, "disk-weight")
-    await started(lxc_runtime, spec(busybox_image, MoreLimits(disk_weight=250)))
-    controller = "blkio" if lxc_runtime._cgroups.layout.having("blkio") else "io"
+async def test_disk_weight_is_set(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    skip_unless_supported(lxc_runtime, "disk-weight")
+    await start_container(lxc_runtime, spec(busybox_image, ExtraLimits(disk_weight=250)))
+    controller = "blkio" if lxc_runtime._cgroups.layout.hierarchy_for("blkio") else "io"
     payload = lxc_runtime._cgroups.directory(controller, "1.1.1")
     assert payload is not None
     files = [payload.parent / each for each in ("blkio.bfq.weight", "io.bfq.weight", "io.weight")]
     assert "250" in next(each.read_text() for each in files if each.exists())
 
 
-async def test_pids_are_counted(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_pid_limit_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     forks = ("sh", "-c", "for i in 1 2 3 4 5 6 7 8 9 10 11 12; do sleep 30 & done; wait")
-    await started(lxc_runtime, spec(busybox_image, argv=forks, pids_max=8))
+    await start_container(lxc_runtime, spec(busybox_image, argv=forks, pids_max=8))
     await trio.sleep(0.3)
     assert lxc_runtime.usage().get("1.1.1", None) is None or lxc_runtime.usage()["1.1.1"].pids <= 8
 
 
-async def test_rlimits_hold_inside(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    asked = (
+async def test_rlimits_apply_inside_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    requested = (
         Rlimit(name="nofile", soft=100, hard=200),
         Rlimit(name="nproc", soft=500),
         Rlimit(name="core", soft=0),
@@ -263,7 +264,9 @@ async def test_rlimits_hold_inside(lxc_runtime: LxcRuntime, busybox_image: Path)
         Rlimit(name="memlock", soft=32 << 10),
         Rlimit(name="fsize", soft=1 << 20, hard=-1),
     )
-    await started(lxc_runtime, spec(busybox_image, argv=("sh", "-c", "cat /proc/self/limits"), rlimits=asked))
+    await start_container(
+        lxc_runtime, spec(busybox_image, argv=("sh", "-c", "cat /proc/self/limits"), rlimits=requested)
+    )
     await lxc_runtime.wait("1.1.1")
     lines = {line[:26].strip(): line[26:].split() for line in
              lxc_runtime.read_log("1.1.1", "stdout", 0, 5000).data.decode().splitlines()}  # fmt: skip
@@ -274,14 +277,14 @@ async def test_rlimits_hold_inside(lxc_runtime: LxcRuntime, busybox_image: Path)
     assert lines["Max file size"][:2] == [str(1 << 20), "unlimited"]
 
 
-async def test_an_rlimit_beyond_the_hosts_own_fails_the_start(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_rlimit_above_hosts_limit_fails_start(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, rlimits=(Rlimit(name="nofile", soft=1 << 30),))
     await lxc_runtime.prepare(wanted)
     with pytest.raises(StartError, match=r"(?i)limit"):
         await lxc_runtime.start(wanted)
 
 
-def test_an_rlimit_that_can_not_be_raised_any_more_is_named() -> None:
+def test_rlimit_that_cannot_be_raised_is_reported() -> None:
     """Root may lack the right to, as in a container of its own; where it has it, the limit is raised."""
     with subprocess.Popen(["sleep", "60"]) as process:
         try:
@@ -312,56 +315,58 @@ def granting_runtime(program: tuple[str, ...]) -> Iterator[LxcRuntime]:
 
 
 @pytest.mark.skipif(not Path("/dev/fuse").exists(), reason="no /dev/fuse here")
-def test_a_device_is_there_for_whom_it_was_granted_and_for_nobody_else(
+def test_device_is_available_only_to_container_it_was_granted_to(
     granting_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     opening = "[ -c /dev/fuse ] && exec 3<>/dev/fuse && echo opened; mknod /mine c 10 229 || echo no more; sleep 60"
     fuse = Device(Path("/dev/fuse"), "c 10:229 rwm")
-    devices = granting_runtime._cgroups.layout.having("devices")
+    devices = granting_runtime._cgroups.layout.hierarchy_for("devices")
 
-    async def told(name: str, granted: tuple[Device, ...]) -> tuple[str, str]:
+    async def probe_device(name: str, granted: tuple[Device, ...]) -> tuple[str, str]:
         argv = ("sh", "-c", opening)
-        await started(granting_runtime, spec(busybox_image, name=name, argv=argv, devices=granted))
+        await start_container(granting_runtime, spec(busybox_image, name=name, argv=argv, devices=granted))
         with trio.fail_after(10):
-            while b"no more" not in (said := granting_runtime.read_log(name, "stdout", 0, 2000).data):
+            while b"no more" not in (output := granting_runtime.read_log(name, "stdout", 0, 2000).data):
                 await trio.sleep(0.01)
         group = granting_runtime._cgroups.directory("devices", name)
         listed = (group / "devices.list").read_text() if group is not None and devices is not None else ""
         await granting_runtime.kill(name)
         await granting_runtime.wait(name)
-        return said.decode(), listed
+        return output.decode(), listed
 
-    said, listed = trio.run(told, "1.1.1", (fuse,))
-    assert "opened" in said, said
+    output, listed = trio.run(probe_device, "1.1.1", (fuse,))
+    assert "opened" in output, output
     assert devices is None or "c 10:229 rwm" in listed
-    said, listed = trio.run(told, "1.2.1", ())
-    assert said == "no more\n"
+    output, listed = trio.run(probe_device, "1.2.1", ())
+    assert output == "no more\n"
     assert "c 10:229 rwm" not in listed
 
 
 # --- changes of what runs
 
 
-async def test_everything_can_be_changed_while_it_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     before = spec(busybox_image, memory_bytes=32 << 20, cpu_milli=100, cpu_limit_milli=500, pids_max=20)
-    await started(lxc_runtime, before)
+    await start_container(lxc_runtime, before)
     last, hard = max(os.sched_getaffinity(0)), min(OPEN_FILES_HARD, hard_maximum("nofile"))
-    abilities = lxc_runtime._cgroups.abilities()
+    abilities = lxc_runtime._cgroups.supported_settings()
     cores = (last,) if "cpuset" in abilities else ()
     soft_bytes = 8 << 20 if "soft" in abilities else 0
-    groups = MoreLimits(memory_soft_bytes=soft_bytes, cores=cores, cpu_period_us=50_000)
+    groups = ExtraLimits(memory_soft_bytes=soft_bytes, cores=cores, cpu_period_us=50_000)
     after = replace(
         before,
         memory_bytes=96 << 20,
         cpu_milli=400,
         cpu_limit_milli=1500,
         pids_max=40,
-        limits=FurtherLimits(groups=groups, rlimits=(Rlimit(name="nofile", soft=64, hard=hard),)),
+        limits=AdditionalLimits(groups=groups, rlimits=(Rlimit(name="nofile", soft=64, hard=hard),)),
     )
     for wanted in (after, before, after):
         await lxc_runtime.update(wanted)
-        assert shown(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(wanted.memory_bytes)
-        assert shown(lxc_runtime, "pids", "pids.max") == str(wanted.pids_max)
+        assert read_control_file(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(
+            wanted.memory_bytes
+        )
+        assert read_control_file(lxc_runtime, "pids", "pids.max") == str(wanted.pids_max)
         assert lxc_runtime._verify(wanted) is None
     inside = lxc_runtime._cgroups.payload_processes("1.1.1")
     assert cores == () or all(os.sched_getaffinity(pid) == {last} for pid in inside)
@@ -369,33 +374,33 @@ async def test_everything_can_be_changed_while_it_runs(lxc_runtime: LxcRuntime, 
     assert container.spec == after
 
 
-async def test_memory_below_what_is_in_use_is_refused_and_nothing_changes(
+async def test_memory_limit_below_usage_is_refused_and_changes_nothing(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     holding = ("sh", "-c", "dd if=/dev/zero of=/tmp/held bs=1M count=24 && echo held && sleep 60")
     before = spec(busybox_image, argv=holding, memory_bytes=64 << 20, tmpfs_bytes=32 << 20, pids_max=20)
-    await started(lxc_runtime, before)
+    await start_container(lxc_runtime, before)
     with trio.fail_after(10):
         while not lxc_runtime.read_log("1.1.1", "stdout", 0, 10).data:
             await trio.sleep(0.01)
     with pytest.raises(UpdateError, match="in use"):
         await lxc_runtime.update(replace(before, memory_bytes=8 << 20, pids_max=9))
-    assert shown(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(64 << 20)
-    assert shown(lxc_runtime, "pids", "pids.max") == "20"
+    assert read_control_file(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(64 << 20)
+    assert read_control_file(lxc_runtime, "pids", "pids.max") == "20"
     assert "1.1.1" in lxc_runtime.usage()
     (container,) = await lxc_runtime.recover()
     assert container.spec == before
 
 
-async def test_a_raised_quota_is_felt(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_raised_cpu_quota_takes_effect(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     before = spec(busybox_image, argv=SPINNING, cpu_limit_milli=100)
-    await started(lxc_runtime, before)
+    await start_container(lxc_runtime, before)
 
     async def rate() -> float:  # never more than it was, though this test be held up between two of these lines
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         used_ns = lxc_runtime.usage()["1.1.1"].cpu_ns
         await trio.sleep(0.8)
-        return (lxc_runtime.usage()["1.1.1"].cpu_ns - used_ns) / 1e9 / (trio.current_time() - began_s)
+        return (lxc_runtime.usage()["1.1.1"].cpu_ns - used_ns) / 1e9 / (trio.current_time() - started_s)
 
     await lxc_runtime.update(before)
     assert await rate() < 0.25
@@ -405,21 +410,21 @@ async def test_a_raised_quota_is_felt(lxc_runtime: LxcRuntime, busybox_image: Pa
             pass
 
 
-async def test_what_has_ended_has_no_limits_to_change(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_limits_of_exited_container_cannot_be_updated(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     before = spec(busybox_image, argv=("true",), pids_max=9)
-    await started(lxc_runtime, before)
+    await start_container(lxc_runtime, before)
     await lxc_runtime.wait("1.1.1")
     with pytest.raises(UpdateError, match="does not run"):
         await lxc_runtime.update(replace(before, pids_max=10))
 
 
-async def test_a_group_that_is_missing_is_an_error_and_no_silence(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_update_of_missing_cgroup_raises_error(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = group_limits(spec(busybox_image, pids_max=9))
     with pytest.raises(CgroupError, match=r"no pids\.max"):
         lxc_runtime._cgroups.update("9.9.9", group_limits(spec(busybox_image)), wanted)
 
 
-def test_a_disk_is_found_below_partitions_and_mounts() -> None:
+def test_disk_is_found_through_partitions_and_mounts() -> None:
     if DISK is None:
         pytest.skip("the temporary directory is on no disk")
     assert Path(f"/sys/dev/block/{DISK}/queue").exists()

@@ -13,8 +13,8 @@ import trio
 
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import is_mounted
-from node.base.host.mounts.image_layers import ShiftedCopies, directory_changes_error, layers_obstacle, overlay_options
-from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.image_layers import ShiftedCopies, directory_changes_error, overlay_options, probe_overlay
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
@@ -29,10 +29,10 @@ async def run(runtime: LxcRuntime, spec: ContainerSpec) -> tuple[Exit, str]:
     await runtime.prepare(spec)
     await runtime.start(spec)
     with trio.fail_after(60):
-        ending = await runtime.wait(spec.name)
+        exit_status = await runtime.wait(spec.name)
     streams = [runtime.read_log(spec.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]
     await runtime.remove(spec.name)
-    return ending, b"".join(streams).decode()
+    return exit_status, b"".join(streams).decode()
 
 
 def spec(line: str | tuple[str, ...], rootfs: Path, *bases: Path, **changes: object) -> ContainerSpec:
@@ -50,34 +50,34 @@ def spec(line: str | tuple[str, ...], rootfs: Path, *bases: Path, **changes: obj
 def layer(busybox_image: Path) -> Iterator[Path]:
     """An image with nothing but an application and a changed file; on a path that mapped users may pass."""
     top = busybox_image.parent / f"{busybox_image.name}.app"
-    for folder in ("opt/app", "dev", "proc", "sys", "tmp", "etc"):
-        (top / folder).mkdir(parents=True, exist_ok=True)
+    for directory in ("opt/app", "dev", "proc", "sys", "tmp", "etc"):
+        (top / directory).mkdir(parents=True, exist_ok=True)
     (top / "opt/app/name").write_text("app")
     yield top
-    for folder in (top, top.with_suffix(".runtime")):
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in (top, top.with_suffix(".runtime")):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-async def test_the_command_runs_as_the_images_user_in_its_directory(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_command_runs_as_image_user_in_image_directory(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "id -u; id -g; pwd; echo again > /dev/stdout; echo x > /etc/x || echo no"
-    ending, output = await run(lxc_runtime, spec(line, busybox_image, user=(1234, 50), workdir="/etc"))
-    assert ending.exit_code == 0, ending
+    exit_status, output = await run(lxc_runtime, spec(line, busybox_image, user=(1234, 50), workdir="/etc"))
+    assert exit_status.exit_code == 0, exit_status
     assert output.splitlines()[:4] == ["1234", "50", "/etc", "again"]
     assert "no" in output.splitlines()
 
 
-async def test_variables_arrive_whatever_they_are_called(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_environment_variables_with_unusual_names_are_passed(
+    lxc_runtime: LxcRuntime, busybox_image: Path
+) -> None:
     names = ("spring.profiles.active", "ES-HOSTS", "1st", "a b", '"quoted"', "#x", "größe", "two\nlines", "a/b:c")
     env = tuple((name, f"value of {name}=") for name in names)
-    ending, output = await run(lxc_runtime, spec(("env",), busybox_image, env=env))
-    assert ending.exit_code == 0, ending
+    exit_status, output = await run(lxc_runtime, spec(("env",), busybox_image, env=env))
+    assert exit_status.exit_code == 0, exit_status
     for name, value in env:
         assert f"{name}={value}\n" in output
 
 
-async def test_a_stack_is_one_root_whose_topmost_image_wins_and_none_can_be_written(
+async def test_image_stack_is_one_root_with_topmost_winning_and_images_unchanged(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path
 ) -> None:
     middle = layer.with_suffix(".runtime")
@@ -85,22 +85,22 @@ async def test_a_stack_is_one_root_whose_topmost_image_wins_and_none_can_be_writ
     (middle / "opt/app/name").write_text("hidden")
     (middle / "opt/jdk").write_text("runtime")
     line = "cat /opt/app/name /opt/jdk; echo mine > /opt/app/name; cat /opt/app/name; rm /opt/jdk; ls /opt"
-    ending, output = await run(lxc_runtime, spec(line, layer, middle, busybox_image))
-    assert (ending.exit_code, output) == (0, "appruntimemine\napp\n")
+    exit_status, output = await run(lxc_runtime, spec(line, layer, middle, busybox_image))
+    assert (exit_status.exit_code, output) == (0, "appruntimemine\napp\n")
     assert (layer / "opt/app/name").read_text() == "app"
     assert (middle / "opt/jdk").read_text() == "runtime"
-    mounts = [lxc_runtime._around.images.path(root, BASE) for root in (layer, middle)]
+    mounts = [lxc_runtime._filesystems.images.path(root, BASE) for root in (layer, middle)]
     assert all(is_mounted(mount, root) for mount, root in zip(mounts, (layer, middle), strict=True))
     lxc_runtime.forget_rootfs(layer)
     assert [mount.exists() for mount in mounts] == [False, True]
 
 
-async def test_where_layers_cannot_be_idmapped_an_owners_containers_run_on_a_copy(
+async def test_owners_containers_share_image_copy_without_idmapped_mounts(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path
 ) -> None:
     """As on Linux 5.12 to 5.18, and on file systems that can't be idmapped."""
     copies = lxc_runtime._root.parent / "copies"
-    lxc_runtime._around.images = ShiftedCopies(copies, USER_RANGE)
+    lxc_runtime._filesystems.images = ShiftedCopies(copies, USER_RANGE)
     os.chown(layer / "opt/app", 1000, 50)
     (layer / "opt/app/name").chmod(0o4711)
     os.link(layer / "opt/app/name", layer / "opt/app/again")
@@ -110,8 +110,8 @@ async def test_where_layers_cannot_be_idmapped_an_owners_containers_run_on_a_cop
         "stat -c '%u %g' /opt/app /opt/app/name /opt/app/link; stat -c '%a %h' /opt/app/name; echo mine > /opt/app/name"
     )
     for _ in range(2):
-        ending, output = await run(lxc_runtime, spec(line, layer, busybox_image))
-        assert (ending.exit_code, output.splitlines()) == (0, ["1000 50", "0 0", "0 0", "4711 2"])
+        exit_status, output = await run(lxc_runtime, spec(line, layer, busybox_image))
+        assert (exit_status.exit_code, output.splitlines()) == (0, ["1000 50", "0 0", "0 0", "4711 2"])
     assert len(list(copies.iterdir())) == 2, "one copy of each image for all containers of an owner"
     assert (layer / "opt/app/name").read_text() == "app"
     assert before == sorted((str(path), path.lstat().st_uid, path.lstat().st_mtime_ns) for path in layer.rglob("*"))
@@ -119,13 +119,13 @@ async def test_where_layers_cannot_be_idmapped_an_owners_containers_run_on_a_cop
     assert len(list(copies.iterdir())) == 1
 
 
-def test_what_overlayfs_takes_here_is_tried_and_leaves_nothing(tmp_path: Path, busybox_image: Path) -> None:
+def test_overlayfs_support_is_probed_without_leftovers(tmp_path: Path, busybox_image: Path) -> None:
     for idmapped in (False, True):
-        assert layers_obstacle(busybox_image.parent, idmapped=idmapped) is None
+        assert probe_overlay(busybox_image.parent, idmapped=idmapped) is None
     mount_calls.mount("ramfs", tmp_path)
     try:
-        assert layers_obstacle(tmp_path, idmapped=False) is None
-        assert "cannot idmap a directory" in (layers_obstacle(tmp_path, idmapped=True) or "")
+        assert probe_overlay(tmp_path, idmapped=False) is None
+        assert "cannot idmap a directory" in (probe_overlay(tmp_path, idmapped=True) or "")
         assert list(tmp_path.iterdir()) == []
     finally:
         mount_calls.detach(tmp_path)
@@ -142,7 +142,7 @@ def test_what_overlayfs_takes_here_is_tried_and_leaves_nothing(tmp_path: Path, b
         ("windows", b"#!/bin/sh\r\necho hello\r\n", 0o755, "ends as Windows ends lines"),
     ],
 )
-async def test_a_file_that_cannot_be_executed_ends_with_126_and_says_why(
+async def test_unexecutable_file_exits_with_126_and_reason(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path, name: str, content: bytes | None, mode: int, reason: str
 ) -> None:
     file = layer / "opt" / name
@@ -151,23 +151,23 @@ async def test_a_file_that_cannot_be_executed_ends_with_126_and_says_why(
     else:
         file.write_bytes(content)
     file.chmod(mode)
-    ending, _ = await run(lxc_runtime, spec((f"/opt/{name}",), layer, busybox_image))
-    assert ending.exit_code == 126, ending
-    assert ending.error is not None
-    assert reason in ending.error
+    exit_status, _ = await run(lxc_runtime, spec((f"/opt/{name}",), layer, busybox_image))
+    assert exit_status.exit_code == 126, exit_status
+    assert exit_status.error is not None
+    assert reason in exit_status.error
 
 
-async def test_a_program_for_another_machine_is_called_so(lxc_runtime: LxcRuntime, layer: Path) -> None:
+async def test_program_for_other_architecture_is_reported(lxc_runtime: LxcRuntime, layer: Path) -> None:
     (layer / "opt/foreign").write_bytes(b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x02\0\x16\0\x01" + bytes(200))
     (layer / "opt/foreign").chmod(0o755)
-    ending, _ = await run(lxc_runtime, spec(("/opt/foreign",), layer))
-    assert ending.exit_code == 126, ending
-    assert "is a program for s390x" in str(ending.error)
+    exit_status, _ = await run(lxc_runtime, spec(("/opt/foreign",), layer))
+    assert exit_status.exit_code == 126, exit_status
+    assert "is a program for s390x" in str(exit_status.error)
 
 
-async def test_a_command_that_itself_ends_with_255_is_believed(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    ending, _ = await run(lxc_runtime, spec("exit 255", busybox_image))
-    assert (ending.exit_code, ending.error) == (255, None)
+async def test_exit_code_255_of_command_is_not_treated_as_error(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    exit_status, _ = await run(lxc_runtime, spec("exit 255", busybox_image))
+    assert (exit_status.exit_code, exit_status.error) == (255, None)
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ def sloppy(busybox_image: Path) -> Iterator[Path]:
     shutil.rmtree(top)
 
 
-async def test_an_images_own_files_are_there_below_what_is_in_memory(
+async def test_image_files_stay_visible_under_tmpfs_mounts(
     lxc_runtime: LxcRuntime, busybox_image: Path, sloppy: Path
 ) -> None:
     line = """cat /tmp/build/out /dev/shm/table /run/app/pid /var/cache/list
@@ -197,7 +197,7 @@ async def test_an_images_own_files_are_there_below_what_is_in_memory(
         dd if=/dev/zero of=/tmp/big bs=1M count=20 2>/dev/null || echo full; pwd"""
     memory = FileMounts(tmpfs=(Tmpfs(target="/var/run", size_bytes=1 << 20),), read_only_root=True)
     wanted = spec(line, sloppy, busybox_image, files=memory, tmpfs_bytes=4 << 20, user=(7, 7), workdir="/var/run/x/y")
-    ending, output = await run(lxc_runtime, replace(wanted, memory_bytes=64 << 20))
+    exit_status, output = await run(lxc_runtime, replace(wanted, memory_bytes=64 << 20))
     lines = [
         "tmp/build/out",
         "dev/shm/table",
@@ -209,23 +209,23 @@ async def test_an_images_own_files_are_there_below_what_is_in_memory(
         "run/app/pid",
         "more",
     ]
-    assert output.splitlines() == [*lines, "full", "/run/x/y"], ending
+    assert output.splitlines() == [*lines, "full", "/run/x/y"], exit_status
     assert (sloppy / "run/app/pid").read_text() == "run/app/pid\n"
     assert not (sloppy / "run/new").exists()
 
 
 @pytest.mark.parametrize("workdir", ["/srv/app/data", "/tmp/a/b", "/dev/shm/a", "/var/run/x", "/scratch/x"])
-async def test_a_working_directory_that_is_missing_is_made(
+async def test_missing_working_directory_is_created(
     lxc_runtime: LxcRuntime, busybox_image: Path, sloppy: Path, workdir: str
 ) -> None:
     files = FileMounts(scratch=Scratch(size_bytes=16 << 20)) if "scratch" in workdir else FileMounts()
     wanted = spec("pwd", sloppy, busybox_image, workdir=workdir, tmpfs_bytes=1 << 20, files=files)
-    ending, output = await run(lxc_runtime, wanted)
-    assert output == f"{workdir.replace('/var/run', '/run')}\n", ending
+    exit_status, output = await run(lxc_runtime, wanted)
+    assert output == f"{workdir.replace('/var/run', '/run')}\n", exit_status
 
 
-@pytest.mark.skipif(scratch_obstacle() is not None, reason=str(scratch_obstacle()))
-async def test_what_was_seen_of_an_image_is_forgotten_with_it(lxc_runtime: LxcRuntime, layer: Path) -> None:
+@pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
+async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRuntime, layer: Path) -> None:
     """Another may come to lie at the same place."""
     for name in ("1.1.1", "1.2.1"):
         await lxc_runtime.prepare(spec("true", layer, name=name))
@@ -238,18 +238,18 @@ async def test_what_was_seen_of_an_image_is_forgotten_with_it(lxc_runtime: LxcRu
     await lxc_runtime.remove("1.3.1")
 
 
-async def test_only_steps_that_may_take_long_run_in_threads(
+async def test_only_slow_steps_run_in_threads(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_thread, threaded = trio.to_thread.run_sync, []
 
-    async def told(work: Callable[..., object], *arguments: object) -> object:
+    async def record_call(work: Callable[..., object], *arguments: object) -> object:
         threaded.append(work.__name__)
         return await in_thread(work, *arguments)
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", told)
+    monkeypatch.setattr(trio.to_thread, "run_sync", record_call)
     first = spec("true", busybox_image)
-    if not lxc_runtime._join.makes_groups(first):
+    if not lxc_runtime._joiner.creates_groups(first):
         pytest.skip("the agent makes the control groups here, and that may take long")
     await run(lxc_runtime, first)
     assert threaded == ["_prepare", "_clean_and_discard"], "of the first one the image is looked at"
@@ -263,13 +263,13 @@ async def test_only_steps_that_may_take_long_run_in_threads(
     assert threaded == ["_clean_and_discard"]
 
 
-async def test_scratch_space_belongs_to_the_images_user(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_scratch_space_belongs_to_image_user(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     files = FileMounts(scratch=Scratch(size_bytes=16 << 20))
     wanted = spec("echo x > /scratch/x && cat /scratch/x", busybox_image, user=(1234, 50), files=files)
     assert (await run(lxc_runtime, wanted))[1] == "x\n"
 
 
-async def test_a_user_is_in_further_groups_and_has_no_more_rights_for_it(
+async def test_supplementary_groups_grant_no_other_privileges(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path
 ) -> None:
     """The files of a group that the user is in besides can be read, by the command and by what enters later."""
@@ -279,11 +279,11 @@ async def test_a_user_is_in_further_groups_and_has_no_more_rights_for_it(
     wanted = spec(f"{status}; cat /opt/app/name 2>/dev/null", layer, busybox_image, user=(1234, 50))
     plain, further = [(await run(lxc_runtime, replace(wanted, groups=groups)))[1] for groups in ((), (44, 109))]
     assert further == plain.replace("Groups:\t", "Groups:\t44 50 109") + "app"
-    ending, output = await run(lxc_runtime, replace(wanted, groups=(44,), argv=("/absent",)))
-    assert (ending.exit_code, output) == (127, ""), ending
+    exit_status, output = await run(lxc_runtime, replace(wanted, groups=(44,), argv=("/absent",)))
+    assert (exit_status.exit_code, output) == (127, ""), exit_status
 
 
-async def test_an_images_program_is_pid_1_and_all_may_use_low_ports(
+async def test_image_program_is_pid_1_and_low_ports_are_unprivileged(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     line = "echo $$; cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/sys/net/ipv4/ping_group_range"
@@ -302,37 +302,37 @@ async def test_an_images_program_is_pid_1_and_all_may_use_low_ports(
         ("(trap '' TERM; sleep 100) & trap '' TERM; echo begun; while :; do sleep 0.1; done", 137, "begun"),
     ],
 )  # fmt: skip
-async def test_pid_1_ends_as_it_would_elsewhere(
+async def test_pid_1_stops_like_any_other_process(
     lxc_runtime: LxcRuntime, busybox_image: Path, line: str, exit_code: int, said: str
 ) -> None:
-    asked = spec(line, busybox_image, first=True, stop_grace_s=2.0)
-    await lxc_runtime.prepare(asked)
-    await lxc_runtime.start(asked)
+    wanted = spec(line, busybox_image, first=True, stop_grace_s=2.0)
+    await lxc_runtime.prepare(wanted)
+    await lxc_runtime.start(wanted)
     with trio.fail_after(60):
-        while b"begun" not in lxc_runtime.read_log(asked.name, "stdout", 0, 1 << 16).data:
+        while b"begun" not in lxc_runtime.read_log(wanted.name, "stdout", 0, 1 << 16).data:
             await trio.sleep(0.05)
-        await lxc_runtime.stop(asked.name, asked.stop_grace_s)
-        ending = await lxc_runtime.wait(asked.name)
-    output = lxc_runtime.read_log(asked.name, "stdout", 0, 1 << 16).data.decode()
-    assert (ending.exit_code, output.split()) == (exit_code, said.split())
+        await lxc_runtime.stop(wanted.name, wanted.stop_grace_s)
+        exit_status = await lxc_runtime.wait(wanted.name)
+    output = lxc_runtime.read_log(wanted.name, "stdout", 0, 1 << 16).data.decode()
+    assert (exit_status.exit_code, output.split()) == (exit_code, said.split())
 
 
-async def test_a_signal_that_ends_pid_1_is_its_exit_code(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_signal_that_kills_pid_1_determines_exit_code(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     bomb = "x=0123456789abcdef; while :; do x=$x$x; done"
-    ending, _ = await run(lxc_runtime, spec(bomb, busybox_image, first=True, memory_bytes=16 << 20))
-    assert (ending.exit_code, ending.oom_killed) == (137, True)
+    exit_status, _ = await run(lxc_runtime, spec(bomb, busybox_image, first=True, memory_bytes=16 << 20))
+    assert (exit_status.exit_code, exit_status.oom_killed) == (137, True)
 
 
 @pytest.mark.parametrize("files", [FileMounts(), FileMounts(root_bytes=16 << 20)], ids=["unlimited", "root-size"])
 async def test_directories_of_the_image_can_be_removed_and_replaced(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path, files: FileMounts
 ) -> None:
-    if files.root_bytes and (obstacle := scratch_obstacle()):
+    if files.root_bytes and (obstacle := scratch_unavailable_reason()):
         pytest.skip(obstacle)
     line = "cat /opt/app/name && busybox rm -r /opt/app && busybox mkdir /opt/app && ls -A /opt/app"
     for _ in range(2):  # the second container sees the original image
-        ending, output = await run(lxc_runtime, spec(line, layer, busybox_image, files=files))
-        assert (ending.exit_code, output) == (0, "app")
+        exit_status, output = await run(lxc_runtime, spec(line, layer, busybox_image, files=files))
+        assert (exit_status.exit_code, output) == (0, "app")
 
 
 def test_probe_reports_a_file_system_without_user_attributes(tmp_path: Path, busybox_image: Path) -> None:

@@ -12,14 +12,14 @@ import trio
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
-from tests.end_to_end.inside import BASE, Inside
+from tests.end_to_end.inside import BASE, ContainerShell
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
 
 @pytest.fixture
-def inside(lxc_runtime: LxcRuntime, busybox_image: Path) -> Inside:
-    return Inside(lxc_runtime, busybox_image)
+def inside(lxc_runtime: LxcRuntime, busybox_image: Path) -> ContainerShell:
+    return ContainerShell(lxc_runtime, busybox_image)
 
 
 @pytest.mark.parametrize(
@@ -49,13 +49,13 @@ def inside(lxc_runtime: LxcRuntime, busybox_image: Path) -> Inside:
         "head -c 1 /dev/vda",
     ],
 )
-async def test_an_attempt_from_inside_fails(inside: Inside, attempt: str) -> None:
-    ending, output = await inside.run(attempt)
-    assert ending.exit_code != 0, output
-    assert ending.error is None
+async def test_privileged_action_inside_container_fails(inside: ContainerShell, attempt: str) -> None:
+    exit_status, output = await inside.run(attempt)
+    assert exit_status.exit_code != 0, output
+    assert exit_status.error is None
 
 
-async def test_its_root_is_nobody_on_the_host(inside: Inside) -> None:
+async def test_container_root_is_unprivileged_on_host(inside: ContainerShell) -> None:
     spec = inside.spec("echo mine > /root.txt; sleep 60")
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
@@ -69,7 +69,7 @@ async def test_its_root_is_nobody_on_the_host(inside: Inside) -> None:
     assert not (inside.image / "root.txt").exists(), "the shared image is untouched"
 
 
-async def test_no_new_privileges_few_capabilities_and_a_filter(inside: Inside) -> None:
+async def test_container_has_no_new_privs_few_capabilities_and_seccomp(inside: ContainerShell) -> None:
     _, output = await inside.run("cat /proc/self/status")
     fields = dict(line.split(":\t", 1) for line in output.splitlines() if ":\t" in line)
     assert fields["NoNewPrivs"] == "1"
@@ -77,7 +77,7 @@ async def test_no_new_privileges_few_capabilities_and_a_filter(inside: Inside) -
     assert int(fields["CapBnd"], 16) == int(fields["CapEff"], 16) == 0x800405FB
 
 
-async def test_it_sees_its_own_pids_and_its_own_host_name(inside: Inside) -> None:
+async def test_container_has_own_pids_and_host_name(inside: ContainerShell) -> None:
     _, output = await inside.run("ps -o pid,args; cat /proc/sys/kernel/hostname; cat /etc/hosts", hostname="here")
     assert "systemd" not in output
     assert "pytest" not in output
@@ -85,35 +85,35 @@ async def test_it_sees_its_own_pids_and_its_own_host_name(inside: Inside) -> Non
     assert "127.0.1.1 here" in output
 
 
-async def test_without_a_network_there_is_loopback_alone(inside: Inside) -> None:
-    ending, output = await inside.run("grep -c : /proc/net/dev; ip addr show lo")
-    assert ending.exit_code == 0, output
+async def test_container_without_network_has_only_loopback(inside: ContainerShell) -> None:
+    exit_status, output = await inside.run("grep -c : /proc/net/dev; ip addr show lo")
+    assert exit_status.exit_code == 0, output
     assert output.splitlines()[0] == "1"
     assert "127.0.0.1/8" in output
 
 
-async def test_ordinary_work_works(inside: Inside) -> None:
+async def test_ordinary_file_operations_work(inside: ContainerShell) -> None:
     line = "echo a > /tmp/a && cat /tmp/a && mkdir -p /var/lib/x && echo b > /var/lib/x/b && chmod 600 /tmp/a"
     line += " && echo c > /dev/shm/c && echo d > /dev/stdout && echo e > /dev/stderr && head -c 4 /dev/urandom | wc -c"
-    ending, output = await inside.run(line)
-    assert ending.exit_code == 0, output
+    exit_status, output = await inside.run(line)
+    assert exit_status.exit_code == 0, output
     assert output.split() == ["a", "d", "4", "e"]
 
 
-async def test_a_memory_bomb_hurts_itself_alone(inside: Inside) -> None:
+async def test_memory_bomb_affects_only_itself(inside: ContainerShell) -> None:
     neighbour = inside.spec("sleep 60")
     await inside.runtime.prepare(neighbour)
     await inside.runtime.start(neighbour)
-    ending, _ = await inside.run("exec dd if=/dev/zero of=/dev/null bs=200M count=1")
-    assert ending.oom_killed
-    assert ending.exit_code == 137
-    assert (60 << 20) < ending.memory_peak_bytes <= (64 << 20)
+    exit_status, _ = await inside.run("exec dd if=/dev/zero of=/dev/null bs=200M count=1")
+    assert exit_status.oom_killed
+    assert exit_status.exit_code == 137
+    assert (60 << 20) < exit_status.memory_peak_bytes <= (64 << 20)
     assert neighbour.name in inside.runtime.usage()
 
 
-async def test_when_the_node_is_short_nobody_is_told_that_he_was(inside: Inside) -> None:
-    assert inside.runtime.squeezer is not None
-    inside.runtime.squeezer.bound(96 << 20)
+async def test_node_wide_oom_is_not_reported_as_tasks_own_oom(inside: ContainerShell) -> None:
+    assert inside.runtime.throttler is not None
+    inside.runtime.throttler.set_total_limit(96 << 20)
     neighbour = inside.spec("trap 'exit 0' TERM; dd if=/dev/zero of=/x bs=1M count=99; while :; do sleep 0.1; done")
     await inside.runtime.prepare(neighbour)
     await inside.runtime.start(neighbour)
@@ -123,57 +123,57 @@ async def test_when_the_node_is_short_nobody_is_told_that_he_was(inside: Inside)
     bomb, _ = await inside.run("exec tail /dev/zero", memory_bytes=512 << 20)
     assert (bomb.signal, bomb.killed_for_others, bomb.oom_killed) == (9, True, False)
     await inside.runtime.stop(neighbour.name, 10.0)
-    ending = await inside.runtime.wait(neighbour.name)
-    assert (ending.exit_code, ending.killed_for_others, ending.oom_killed) == (0, False, False)
+    exit_status = await inside.runtime.wait(neighbour.name)
+    assert (exit_status.exit_code, exit_status.killed_for_others, exit_status.oom_killed) == (0, False, False)
 
 
-async def test_files_in_memory_count_against_its_memory(inside: Inside) -> None:
-    ending, output = await inside.run("dd if=/dev/zero of=/dev/shm/x bs=1M count=500")
-    assert ending.exit_code != 0, output
-    assert ending.memory_peak_bytes <= 64 << 20
+async def test_tmpfs_files_count_against_memory_limit(inside: ContainerShell) -> None:
+    exit_status, output = await inside.run("dd if=/dev/zero of=/dev/shm/x bs=1M count=500")
+    assert exit_status.exit_code != 0, output
+    assert exit_status.memory_peak_bytes <= 64 << 20
 
 
 @pytest.mark.parametrize("memory_bytes", [256 << 10, 1 << 20])
-async def test_too_little_memory_even_for_the_start_is_told_and_does_not_hang(
-    inside: Inside, memory_bytes: int
+async def test_too_little_memory_to_start_is_reported_and_does_not_hang(
+    inside: ContainerShell, memory_bytes: int
 ) -> None:
     with trio.fail_after(20):
         try:
-            ending, _ = await inside.run("head -c 4000000 /dev/zero | dd bs=4M | wc -c", memory_bytes=memory_bytes)
+            exit_status, _ = await inside.run("head -c 4000000 /dev/zero | dd bs=4M | wc -c", memory_bytes=memory_bytes)
         except StartError as error:
-            ending = Exit(oom_killed="memory limit" in error.reason or "before its command ran" in error.reason)
-    assert ending.oom_killed
+            exit_status = Exit(oom_killed="memory limit" in error.reason or "before its command ran" in error.reason)
+    assert exit_status.oom_killed
 
 
-async def test_a_fork_bomb_ends_at_its_limit(inside: Inside) -> None:
+async def test_fork_bomb_is_capped_by_pid_limit(inside: ContainerShell) -> None:
     spec = inside.spec("b() { b | b & }; b; sleep 60", time_limit_s=1.0, stop_grace_s=0.2)
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
-    most = 0
+    max_pids = 0
     with trio.fail_after(30):
         while spec.name in inside.runtime.usage():
-            most = max(most, inside.runtime.usage()[spec.name].pids if inside.runtime.usage() else 0)
+            max_pids = max(max_pids, inside.runtime.usage()[spec.name].pids if inside.runtime.usage() else 0)
             await trio.sleep(0.05)
-        ending = await inside.runtime.wait(spec.name)
-    assert most <= 40
-    assert ending.timed_out or ending.exit_code != 0
+        exit_status = await inside.runtime.wait(spec.name)
+    assert max_pids <= 40
+    assert exit_status.timed_out or exit_status.exit_code != 0
 
 
-async def test_a_log_bomb_costs_no_more_disk_than_allowed(inside: Inside) -> None:
-    ending, _ = await inside.run("yes", time_limit_s=0.5, stop_grace_s=0.1, log_bytes_max=1 << 16)
-    assert ending.timed_out
+async def test_log_flood_stays_within_disk_limit(inside: ContainerShell) -> None:
+    exit_status, _ = await inside.run("yes", time_limit_s=0.5, stop_grace_s=0.1, log_bytes_max=1 << 16)
+    assert exit_status.timed_out
     directory = inside.runtime.log_path("1.1.1", "stdout").parent
     assert sum(path.stat().st_size for path in directory.glob("stdout*")) <= 1 << 16
 
 
-async def test_a_cpu_quota_holds(inside: Inside) -> None:
-    began = time.monotonic()
-    ending, _ = await inside.run("while :; do :; done", cpu_limit_milli=200, time_limit_s=1.5, stop_grace_s=0)
-    share = ending.cpu_ns / 1e9 / (time.monotonic() - began)
+async def test_cpu_quota_is_enforced(inside: ContainerShell) -> None:
+    started_s = time.monotonic()
+    exit_status, _ = await inside.run("while :; do :; done", cpu_limit_milli=200, time_limit_s=1.5, stop_grace_s=0)
+    share = exit_status.cpu_ns / 1e9 / (time.monotonic() - started_s)
     assert share < 0.35, f"of one core, where 0.2 was allowed: {share:.2f}"
 
 
-async def test_the_open_files_and_core_limits_are_set(inside: Inside) -> None:
+async def test_open_file_and_core_limits_are_set(inside: ContainerShell) -> None:
     _, output = await inside.run("ulimit -n; ulimit -c")
     assert output.split() == ["1024", "0"]
 
@@ -181,11 +181,11 @@ async def test_the_open_files_and_core_limits_are_set(inside: Inside) -> None:
 @pytest.mark.parametrize(
     "value", [" blanks ", "'quoted'", '"double"', "a=b", "#no comment", "$HOME", "tab\there", "ümläut", "", "\\n"]
 )
-async def test_the_environment_arrives_as_it_was_given(inside: Inside, value: str) -> None:
+async def test_environment_values_are_passed_unchanged(inside: ContainerShell, value: str) -> None:
     _, output = await inside.run('echo "[$GIVEN]"', env=(("GIVEN", value),))
     assert output == f"[{value}]\n"
 
 
-async def test_lines_in_a_variable_arrive(inside: Inside) -> None:
+async def test_multiline_environment_value_is_passed(inside: ContainerShell) -> None:
     _, output = await inside.run('echo "[$GIVEN]"; echo $PATH', env=(("GIVEN", "one\ntwo"), ("PATH", "/bin")))
     assert output == "[one\ntwo]\n/bin\n"

@@ -13,11 +13,11 @@ from node.base.host.cgroups import values
 from node.containers.images.stack import locate
 from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import StartError
-from node.containers.runtime.lxc.cgroup_joiner import Joining
+from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from scheduler.overcommit.relief import kernel_score
-from tests.end_to_end.command_line import PATIENCE
+from tests.end_to_end.command_line import TIMEOUT_FACTOR
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SETTINGS = (
@@ -31,7 +31,7 @@ def spec(image: Path, **changes: object) -> ContainerSpec:
     return ContainerSpec(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-async def test_everything_inside_is_below_each_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_all_container_processes_are_under_each_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, memory_bytes=32 << 20, cpu_milli=250, cpu_limit_milli=500, pids_max=30)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
@@ -50,22 +50,22 @@ async def test_everything_inside_is_below_each_limit(lxc_runtime: LxcRuntime, bu
         assert processes, f"nothing of it is in the {controller} group"
 
 
-async def test_all_containers_together_leave_the_host_some_pids(
+async def test_containers_together_leave_pids_for_host(
     lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A host that can't start any more can't be helped, not even by its agent."""
     (tmp_path / "most").write_text("80")
-    monkeypatch.setattr(values, "PIDS", (tmp_path / "most",))
+    monkeypatch.setattr(values, "PID_LIMIT_FILES", (tmp_path / "most",))
     lxc_runtime._cgroups.ensure()
     line = "i=0; while [ $i -lt 60 ]; do sleep 600 & i=$((i+1)); done; wait"
     for name in ("1.1.1", "2.1.1"):
         wanted = spec(busybox_image, name=name, argv=("sh", "-c", line), pids_max=70)
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
-        with trio.move_on_after(20 * PATIENCE):
+        with trio.move_on_after(20 * TIMEOUT_FACTOR):
             while name == "1.1.1" and lxc_runtime.usage()[name].pids < 61:
                 await trio.sleep(0.05)
-    with trio.fail_after(20 * PATIENCE):
+    with trio.fail_after(20 * TIMEOUT_FACTOR):
         assert (await lxc_runtime.wait("2.1.1")).exit_code != 0
     assert b"can't fork" in lxc_runtime.read_log("2.1.1", "stderr", 0, 1 << 14).data
     assert set(lxc_runtime.usage()) == {"1.1.1"}
@@ -75,20 +75,20 @@ def read_as_the_jvm_does(output: str) -> dict[str, str]:
     """/proc/self/cgroup, /proc/self/mountinfo and every file of the groups, to what the JVM makes of them
     (cgroupSubsystem_linux.cpp): it looks where a mount's root meets the process's own group."""
     files, values = [], {}
-    own = {
+    process_groups = {
         word: path for _, words, path in re.findall(r"^(\d+):([^:]*):(.*)$", output, re.M) for word in words.split(",")
     }
     for root, mount, kind, words in re.findall(r"^\d+ \d+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", output, re.M):
         for word in [""] if kind == "cgroup2" else words.split(","):
-            if word in own and root in ("/", own[word]):
-                files.append(f"{mount}{own[word] if root == '/' else ''}".rstrip("/"))
+            if word in process_groups and root in ("/", process_groups[word]):
+                files.append(f"{mount}{process_groups[word] if root == '/' else ''}".rstrip("/"))
     for path, value in re.findall(r"^(/sys/\S+?):(.*)$", output, re.M):
         if path.rpartition("/")[0] in files:
             values[path.rpartition("/")[2]] = value
     return values
 
 
-async def test_programs_find_the_limits_where_the_jvm_looks(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_limits_are_visible_where_jvm_reads_them(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "cat /proc/self/cgroup /proc/self/mountinfo; grep -rs '' /sys/fs/cgroup; echo 1 > /sys/fs/cgroup/x"
     line += "; for each in $(ls -d /sys/fs/cgroup/*/pids.max /sys/fs/cgroup/pids.max); do echo max > $each; done"
     wanted = spec(busybox_image, argv=("sh", "-c", line), memory_bytes=32 << 20, cpu_limit_milli=1500, pids_max=30)
@@ -105,9 +105,7 @@ async def test_programs_find_the_limits_where_the_jvm_looks(lxc_runtime: LxcRunt
     assert "Read-only file system" in refused, "none of it can be changed from inside"
 
 
-async def test_a_containers_weight_counts_against_the_other_containers(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_cpu_weight_applies_between_containers(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     spinning = ("sh", "-c", "for i in 1 2 3 4; do while :; do :; done & done; wait")
     for name, cpu_milli in (("1.1.1", 100), ("2.1.1", 1600)):
         wanted = spec(busybox_image, name=name, argv=spinning, cpu_milli=cpu_milli)
@@ -120,7 +118,7 @@ async def test_a_containers_weight_counts_against_the_other_containers(
     assert used["2.1.1"] > 3 * used["1.1.1"], used
 
 
-async def test_a_new_agent_gives_back_a_squeezed_tasks_weight_and_its_memory_when_told(
+async def test_restarted_agent_restores_throttled_weight_and_memory_on_request(
     lxc_runtime: LxcRuntime, busybox_image: Path, program: tuple[str, ...]
 ) -> None:
     wanted = spec(busybox_image, memory_bytes=32 << 20, cpu_milli=500)
@@ -141,75 +139,75 @@ async def test_a_new_agent_gives_back_a_squeezed_tasks_weight_and_its_memory_whe
         )
         return [path.read_text() for top in tops for name in names if (path := top / name).exists()]
 
-    own, squeezer = held(), lxc_runtime.squeezer
+    original, squeezer = held(), lxc_runtime.throttler
     assert squeezer is not None
     squeezer.cap(wanted, 16 << 20, firm=True)
-    squeezer.weigh(wanted, 100)
-    assert not set(held()) & set(own)
-    next_life = LxcRuntime(lxc_runtime._root.parent, program, lxc_runtime._cgroups.root)
-    await next_life.recover()
-    assert len(set(held()) & set(own)) == 1, "at no time may it take what others were promised"
-    assert next_life.squeezer is not None
-    next_life.squeezer.cap(wanted, 0, firm=False)
-    assert held() == own
+    squeezer.scale_weight(wanted, 100)
+    assert not set(held()) & set(original)
+    restarted_runtime = LxcRuntime(lxc_runtime._root.parent, program, lxc_runtime._cgroups.root)
+    await restarted_runtime.recover()
+    assert len(set(held()) & set(original)) == 1, "at no time may it take what others were promised"
+    assert restarted_runtime.throttler is not None
+    restarted_runtime.throttler.cap(wanted, 0, firm=False)
+    assert held() == original
 
 
-async def test_the_kernel_ends_tasks_above_their_request_and_spares_a_larger_one_within(
+async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     """Where nothing but the bound on all of them holds: no agent looks here."""
-    offered, squeezer = 160 << 20, lxc_runtime.squeezer
+    offered, squeezer = 160 << 20, lxc_runtime.throttler
     assert squeezer is not None
-    squeezer.bound(offered)
+    squeezer.set_total_limit(offered)
     holds = "dd if=/dev/zero bs=105M count=1 2>/dev/null | sleep 600"
     bomb = "for i in 1 2 3 4 5 6 7 8; do (dd if=/dev/zero bs=16M count=1 2>/dev/null | sleep 600) & done; wait"
-    keeps = spec(
+    within_request = spec(
         busybox_image, argv=("sh", "-c", holds), memory_bytes=128 << 20,
-        oom_score=kernel_score(128 << 20, offered, keeps=True),
+        oom_score=kernel_score(128 << 20, offered, within_request=True),
     )  # fmt: skip
     greedy = spec(
         busybox_image, name="2.1.1", argv=("sh", "-c", bomb), memory_bytes=1 << 30,
-        oom_score=kernel_score(16 << 20, offered, keeps=False),
+        oom_score=kernel_score(16 << 20, offered, within_request=False),
     )  # fmt: skip
-    await lxc_runtime.prepare(keeps)
-    await lxc_runtime.start(keeps)
-    with trio.fail_after(30 * PATIENCE):
+    await lxc_runtime.prepare(within_request)
+    await lxc_runtime.start(within_request)
+    with trio.fail_after(30 * TIMEOUT_FACTOR):
         while squeezer.needed_bytes("1.1.1") < 105 << 20:
             await trio.sleep(0.05)
     await lxc_runtime.prepare(greedy)
     await lxc_runtime.start(greedy)
-    await trio.sleep(3 * PATIENCE)
+    await trio.sleep(3 * TIMEOUT_FACTOR)
     assert squeezer.needed_bytes("1.1.1") > 105 << 20, "its process was ended, the largest of all"
-    assert squeezer.taken_bytes() > 120 << 20, "the others took what there was"
+    assert squeezer.used_bytes() > 120 << 20, "the others took what there was"
     await lxc_runtime.kill("2.1.1")
     assert (await lxc_runtime.wait("2.1.1")).killed_for_others
 
 
-async def test_a_memory_cap_binds_and_cached_files_do_not_count_as_needed(
+async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     line = "dd if=/dev/zero of=/x bs=1M count=60; while ! [ -e /go ]; do cat /x >/dev/null; sleep 0.1; done; "
     wanted = spec(busybox_image, argv=("sh", "-c", f"{line} exec tail /dev/zero"), memory_bytes=1 << 30)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    squeezer = lxc_runtime.squeezer
+    squeezer = lxc_runtime.throttler
     assert squeezer is not None
-    with trio.fail_after(30 * PATIENCE):
+    with trio.fail_after(30 * TIMEOUT_FACTOR):
         while lxc_runtime.usage()["1.1.1"].memory_bytes < 60 << 20:
             await trio.sleep(0.05)
-    await trio.sleep(0.5 * PATIENCE)
+    await trio.sleep(0.5 * TIMEOUT_FACTOR)
     assert squeezer.needed_bytes("1.1.1") < 10 << 20
     squeezer.cap(wanted, 32 << 20, firm=True)
     assert lxc_runtime.usage()["1.1.1"].memory_bytes <= 33 << 20
-    words = [*lxc_runtime.entrance("1.1.1").command, "sh", "-c", ">/go"]
+    words = [*lxc_runtime.attach_command("1.1.1").command, "sh", "-c", ">/go"]
     await trio.run_process(words, stdin=b"")
-    with trio.fail_after(30 * PATIENCE):
-        ending = await lxc_runtime.wait("1.1.1")
-    assert ending.oom_killed
-    assert ending.memory_peak_bytes < 100 << 20, "what it had before"
+    with trio.fail_after(30 * TIMEOUT_FACTOR):
+        exit_status = await lxc_runtime.wait("1.1.1")
+    assert exit_status.oom_killed
+    assert exit_status.memory_peak_bytes < 100 << 20, "what it had before"
 
 
-async def test_control_groups_are_the_same_whether_the_supervisor_or_lxc_makes_them(
+async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     """The supervisor, or the agent and LXC: every setting of every group is the same."""
@@ -224,15 +222,15 @@ async def test_control_groups_are_the_same_whether_the_supervisor_or_lxc_makes_t
         )
         files = (group / each for payload in payloads for group in (payload, payload / "lxc") for each in SETTINGS)
         settings.append({str(each).replace(name, ""): each.read_text() for each in files if each.exists()})
-        lxc_runtime._join = Joining(None, groups)
+        lxc_runtime._joiner = CgroupJoiner(None, groups)
     assert settings[0] == settings[1]
     assert len(settings[0]) >= 6
 
 
-async def test_nothing_runs_where_lxc_is_not_told_to_join(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    if not lxc_runtime._join.serves(spec(busybox_image)):
+async def test_nothing_runs_without_cgroup_join_library(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    if not lxc_runtime._joiner.applies_to(spec(busybox_image)):
         pytest.skip("LXC makes the groups here")
-    lxc_runtime._join._library = Path("/nowhere/join")
+    lxc_runtime._joiner._library = Path("/nowhere/join")
     wanted = spec(busybox_image, argv=("touch", "/ran"))
     await lxc_runtime.prepare(wanted)
     with pytest.raises(StartError, match="cgroup"):
@@ -240,10 +238,10 @@ async def test_nothing_runs_where_lxc_is_not_told_to_join(lxc_runtime: LxcRuntim
     assert not list(lxc_runtime._root.rglob("ran"))
 
 
-async def test_what_was_reserved_has_its_limits_and_is_taken_back_by_who_comes_after(
+async def test_reserved_cgroups_have_limits_and_are_removed_on_recovery(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    lxc_runtime._join = Joining(None, lxc_runtime._cgroups)
+    lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
     wanted = spec(busybox_image, memory_bytes=32 << 20, pids_max=30)
     await lxc_runtime.reserve(wanted)
     groups = lxc_runtime._cgroups
@@ -259,47 +257,45 @@ async def test_what_was_reserved_has_its_limits_and_is_taken_back_by_who_comes_a
     assert groups.names() == set()
 
 
-async def test_what_was_started_ahead_for_a_container_is_gone_once_it_runs(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
-    lxc_runtime._join = Joining(None, lxc_runtime._cgroups)
+async def test_prestarted_helper_exits_once_container_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
     wanted = spec(busybox_image)
     await lxc_runtime.reserve(wanted)
-    hastened = set(lxc_runtime._joining)
+    prestarted = set(lxc_runtime._prewarm_pids)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     with trio.fail_after(30):
-        while lxc_runtime._joining:
-            lxc_runtime._see_off()
+        while lxc_runtime._prewarm_pids:
+            lxc_runtime._reap_prewarm_processes()
             await trio.sleep(0.005)
-    assert len(hastened) == (len(lxc_runtime._program) == 1)
-    assert not hastened & set(psutil.pids())
+    assert len(prestarted) == (len(lxc_runtime._program) == 1)
+    assert not prestarted & set(psutil.pids())
 
 
-async def test_a_missing_bridge_is_told_by_name(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_missing_bridge_is_reported_by_name(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, network=NetworkSpec("nobridge0", "10.0.0.2/24"))
     await lxc_runtime.prepare(wanted)
     with pytest.raises(StartError, match="nobridge0"):
         await lxc_runtime.start(wanted)
 
 
-async def test_a_missing_image_is_told_by_path(lxc_runtime: LxcRuntime) -> None:
+async def test_missing_image_is_reported_by_path(lxc_runtime: LxcRuntime) -> None:
     with pytest.raises(StartError, match="/no/such/image"):
         await lxc_runtime.prepare(spec(Path("/no/such/image")))
     await lxc_runtime.remove("1.1.1")
     assert await lxc_runtime.recover() == []
 
 
-async def test_a_missing_command_is_told_by_name(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_missing_command_is_reported_by_name(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, argv=("frobnicate",))
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    ending = await lxc_runtime.wait("1.1.1")
-    assert ending.exit_code == 127
-    assert ending.error == "the image has no command frobnicate"
+    exit_status = await lxc_runtime.wait("1.1.1")
+    assert exit_status.exit_code == 127
+    assert exit_status.error == "the image has no command frobnicate"
 
 
-def test_an_images_links_do_not_lead_out_of_it(tmp_path: Path) -> None:
+def test_image_symlinks_do_not_resolve_outside_image(tmp_path: Path) -> None:
     root = tmp_path / "image"
     (root / "usr/bin").mkdir(parents=True)
     (root / "usr/bin/tool").write_text("")
@@ -318,7 +314,9 @@ def test_an_images_links_do_not_lead_out_of_it(tmp_path: Path) -> None:
         assert not locate((root,), path), path
 
 
-async def test_usage_of_what_runs_is_what_the_kernel_counts(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_usage_of_running_container_comes_from_kernel_counters(
+    lxc_runtime: LxcRuntime, busybox_image: Path
+) -> None:
     wanted = spec(busybox_image, argv=("sh", "-c", "sleep 60 & sleep 60"), memory_bytes=32 << 20)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
@@ -328,9 +326,7 @@ async def test_usage_of_what_runs_is_what_the_kernel_counts(lxc_runtime: LxcRunt
     assert 1 <= usage.pids <= 4
 
 
-async def test_demand_counts_time_waited_for_cpu_and_leaves_out_caches(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_demand_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "dd if=/dev/zero of=/file bs=1M count=16; for i in 1 2 3 4 5 6; do while :; do :; done & done; wait"
     wanted = spec(busybox_image, argv=("sh", "-c", line), memory_bytes=64 << 20, cpu_limit_milli=1000)
     await lxc_runtime.prepare(wanted)
@@ -345,11 +341,11 @@ async def test_demand_counts_time_waited_for_cpu_and_leaves_out_caches(
     assert demand.waited_ns > 1e8 or not Path("/proc/pressure/cpu").exists()
 
 
-async def test_a_frozen_container_can_be_stopped(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_frozen_container_can_be_stopped(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    freezer = lxc_runtime._cgroups.layout.having("freezer")
+    freezer = lxc_runtime._cgroups.layout.hierarchy_for("freezer")
     for directory in lxc_runtime._cgroups.directories("1.1.1"):
         for name, value in (("freezer.state", "FROZEN"), ("cgroup.freeze", "1")):
             file = directory / "payload" / name
@@ -359,7 +355,7 @@ async def test_a_frozen_container_can_be_stopped(lxc_runtime: LxcRuntime, busybo
     assert (await lxc_runtime.wait("1.1.1")).exit_code == 143
 
 
-async def test_images_are_shared_by_one_mount_a_range(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_image_is_mounted_once_per_id_range(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     for number in range(3):
         await lxc_runtime.prepare(spec(busybox_image, name=f"1.{number}.1", user_base=300_000 + number // 2 * 65536))
     mounts = [

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 import trio
 
-from node.containers.images.archive.entries import Bounds
+from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.sources import from_archive
 from node.containers.runtime.lxc import apparmor, systemd
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import SYSTEMD_HALT, ContainerSpec, FileMounts
-from tests.conftest import shared_folder
+from tests.conftest import shared_directory
 from tests.end_to_end.docker.images import SYSTEMD, archives
-from tests.end_to_end.inside import Inside
+from tests.end_to_end.inside import ContainerShell
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 NAME = "1.1.1"
@@ -29,9 +29,9 @@ MEMORY_BYTES = 96 << 20
 def system() -> Iterator[Path]:
     if not (SYSTEMD / "systemd").exists():
         pytest.skip("systemd is not installed")
-    with shared_folder("system") as top:
+    with shared_directory("system") as top:
         ((_, archive),) = archives(top, "systemd")
-        from_archive(archive, Bounds())(top / "rootfs", lambda: None)
+        from_archive(archive, ArchiveLimits())(top / "rootfs", lambda: None)
         yield top / "rootfs"
 
 
@@ -42,7 +42,7 @@ def runtime(lxc_runtime: LxcRuntime) -> LxcRuntime:
     return lxc_runtime
 
 
-async def booted(runtime: LxcRuntime, system: Path, **changes: Any) -> ContainerSpec:
+async def boot(runtime: LxcRuntime, system: Path, **changes: Any) -> ContainerSpec:
     spec = ContainerSpec(
         name=NAME, argv=("/sbin/init",), rootfs=system, user_base=300_000, memory_bytes=MEMORY_BYTES, pids_max=60,
         tmpfs_bytes=8 << 20, first=True, systemd=True, stop_signal=SYSTEMD_HALT, **changes,
@@ -50,14 +50,14 @@ async def booted(runtime: LxcRuntime, system: Path, **changes: Any) -> Container
     await runtime.prepare(spec)
     await runtime.start(spec)
     with trio.fail_after(120):
-        while (state := await entered(runtime, "systemctl is-system-running --wait")) not in ("running", "degraded"):
+        while (state := await run_inside(runtime, "systemctl is-system-running --wait")) not in ("running", "degraded"):
             await trio.sleep(0.1)
-    assert state == "running", await entered(runtime, "systemctl --failed; journalctl")
+    assert state == "running", await run_inside(runtime, "systemctl --failed; journalctl")
     return spec
 
 
-async def entered(runtime: LxcRuntime, line: str) -> str:
-    words = [*runtime.entrance(NAME).command, "sh", "-c", line]
+async def run_inside(runtime: LxcRuntime, line: str) -> str:
+    words = [*runtime.attach_command(NAME).command, "sh", "-c", line]
     done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False, stdin=b"")
     return (done.stdout + done.stderr).decode().strip()
 
@@ -69,28 +69,26 @@ async def assert_nothing_is_left(runtime: LxcRuntime) -> None:
 
 
 @pytest.mark.parametrize("changes", [{}, {"files": FileMounts(read_only_root=True)}], ids=["plain", "read-only"])
-async def test_units_run_and_are_stopped_in_order(runtime: LxcRuntime, system: Path, changes: dict[str, Any]) -> None:
-    await booted(runtime, system, terminal=True, **changes)
+async def test_units_run_and_shut_down_cleanly(runtime: LxcRuntime, system: Path, changes: dict[str, Any]) -> None:
+    await boot(runtime, system, terminal=True, **changes)
     with trio.fail_after(120):
         while b"ready" not in runtime.read_log(NAME, "stdout", 0, 1 << 16).data:
             await trio.sleep(0.05)
-        assert await entered(runtime, "systemctl daemon-reload && systemctl is-active app") == "active"
+        assert await run_inside(runtime, "systemctl daemon-reload && systemctl is-active app") == "active"
         await runtime.stop(NAME, 100.0)
-        ending = await runtime.wait(NAME)
-    said = runtime.read_log(NAME, "stdout", 0, 1 << 16).data.decode().splitlines()
-    assert ending.exit_code == 0, (ending, said)
-    assert {"running", "in a group of its own", "755 /run", "to the journal", "stopped in order"} <= set(said), said
+        exit_status = await runtime.wait(NAME)
+    output = runtime.read_log(NAME, "stdout", 0, 1 << 16).data.decode().splitlines()
+    assert exit_status.exit_code == 0, (exit_status, output)
+    assert {"running", "in a group of its own", "755 /run", "to the journal", "stopped in order"} <= set(output), output
     await assert_nothing_is_left(runtime)
 
 
-async def test_new_limits_leave_those_of_units_alone_and_a_kill_leaves_nothing(
-    runtime: LxcRuntime, system: Path
-) -> None:
-    spec = await booted(runtime, system)
+async def test_limit_update_leaves_unit_limits_unchanged_and_kill_cleans_up(runtime: LxcRuntime, system: Path) -> None:
+    spec = await boot(runtime, system)
     units = "cat /sys/fs/cgroup/system.slice/*/pids.max"
-    before = await entered(runtime, units)
+    before = await run_inside(runtime, units)
     await runtime.update(replace(spec, pids_max=50, memory_bytes=2 * MEMORY_BYTES, cpu_limit_milli=900))
-    assert await entered(runtime, units) == before
+    assert await run_inside(runtime, units) == before
     await runtime.freeze(NAME)
     await runtime.stop(NAME, 0.0)
     with trio.fail_after(60):
@@ -98,8 +96,8 @@ async def test_new_limits_leave_those_of_units_alone_and_a_kill_leaves_nothing(
     await assert_nothing_is_left(runtime)
 
 
-async def test_it_raises_no_limit_and_sees_no_other_group(runtime: LxcRuntime, busybox_image: Path) -> None:
-    inside = Inside(runtime, busybox_image)
+async def test_container_cannot_raise_limits_or_see_other_cgroups(runtime: LxcRuntime, busybox_image: Path) -> None:
+    inside = ContainerShell(runtime, busybox_image)
     other = inside.spec("sleep 100")
     await runtime.prepare(other)
     await runtime.start(other)
@@ -109,27 +107,25 @@ async def test_it_raises_no_limit_and_sees_no_other_group(runtime: LxcRuntime, b
         mkdir own; echo $$ >own/cgroup.procs; grep ^0: /proc/self/cgroup
         for each in memory pids; do echo +$each >cgroup.subtree_control; echo max >own/$each.max; done 2>/dev/null
         x=0123456789abcdef; while :; do x=$x$x; done"""
-    ending, output = await inside.run(line, first=True, systemd=True, memory_bytes=16 << 20)
+    exit_status, output = await inside.run(line, first=True, systemd=True, memory_bytes=16 << 20)
     harmless = {"memory.oom.group", "memory.reclaim", "memory.pressure"}  # which LXC hands over, as the kernel advises
     assert set(re.findall(r"may write (\S+)", output)) - harmless == set(systemd.DELEGATED), output
     assert {"groups: ../cgroup/../cgroup/cgroup.procs", "0::/own"} <= set(output.splitlines()), output
     assert not re.search(r"controllers:.* io\b", output)
-    assert (ending.exit_code, ending.oom_killed) == (137, True)
+    assert (exit_status.exit_code, exit_status.oom_killed) == (137, True)
 
 
 @pytest.mark.skipif(not apparmor.LOADED.exists(), reason="the kernel has no AppArmor")
-async def test_apparmor_confines_it_by_a_profile_of_its_own(runtime: LxcRuntime, busybox_image: Path) -> None:
-    inside, line = Inside(runtime, busybox_image), "cat /proc/self/attr/current"
+async def test_systemd_container_has_separate_apparmor_profile(runtime: LxcRuntime, busybox_image: Path) -> None:
+    inside, line = ContainerShell(runtime, busybox_image), "cat /proc/self/attr/current"
     assert (await inside.run(line))[1] == f"{apparmor.NAME} (enforce)\n"
-    assert (await inside.run(line, first=True, systemd=True))[1] == f"{apparmor.FOR_SYSTEMD} (enforce)\n"
+    assert (await inside.run(line, first=True, systemd=True))[1] == f"{apparmor.SYSTEMD_PROFILE} (enforce)\n"
 
 
-async def test_its_groups_are_bounded_and_removed_whatever_their_names(
-    runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_subgroups_are_limited_and_removed_whatever_their_names(runtime: LxcRuntime, busybox_image: Path) -> None:
     line = """cd /sys/fs/cgroup; long=$(printf %01000d 0)
         (n=0; while [ $n -lt 20 ] && mkdir $long && cd -P $long; do n=$((n + 1)); done; echo $n) 2>/dev/null
         mkdir $(seq 300) 2>/dev/null; ls -d */ | wc -l"""
-    ending, output = await Inside(runtime, busybox_image).run(line, first=True, systemd=True)
-    assert output.split() == [f"{systemd.DEPTH_MAX}", f"{systemd.GROUPS_MAX - systemd.DEPTH_MAX + 1}"], ending
+    exit_status, output = await ContainerShell(runtime, busybox_image).run(line, first=True, systemd=True)
+    assert output.split() == [f"{systemd.DEPTH_MAX}", f"{systemd.GROUPS_MAX - systemd.DEPTH_MAX + 1}"], exit_status
     await assert_nothing_is_left(runtime)

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.end_to_end.command_line import PATIENCE, CommandLine, eventually
+from tests.end_to_end.command_line import TIMEOUT_FACTOR, CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
@@ -24,7 +24,7 @@ BOMBS = {
 GREEDY = ("--memory", "32M", "--limit-memory", "4G", "--shm-size", "4G", "--cpu", "0.2", "--attempts", "1")
 FILES = "dd if=/dev/zero of=/x bs=1M count=30 2>/dev/null"
 """The kernel keeps what it can of them, up to the task's limit."""
-SHORT_ONES = f"0-4%{math.ceil(5 / PATIENCE)}"
+SHORT_ONES = f"0-4%{math.ceil(5 / TIMEOUT_FACTOR)}"
 """A slow machine sets fewer up at once: a node's limit for each set-up does not grow with the tests' patience."""
 QUIET = "dd if=/dev/zero of=/dev/shm/x bs=1M count=24; while :; do echo well; usleep 200000; done"
 
@@ -49,7 +49,7 @@ def empty_node(fofoca: CommandLine) -> Iterator[None]:
         fofoca.ok("cancel", *left)
 
 
-def test_who_keeps_to_his_request_survives_bombs_of_every_shape_at_the_same_time(fofoca: CommandLine) -> None:
+def test_tasks_within_request_survive_concurrent_memory_bombs(fofoca: CommandLine) -> None:
     quiet = [
         fofoca.submit("--image", "busybox", "--memory", "64M", "--cpu", "0.1", "--", "sh", "-c", QUIET)
         for _ in range(3)
@@ -66,7 +66,7 @@ def test_who_keeps_to_his_request_survives_bombs_of_every_shape_at_the_same_time
         )
         for _ in range(5)
     ]  # fmt: skip
-    waited = fofoca("wait", *short, "--timeout", f"{60 * PATIENCE:g}s")
+    waited = fofoca("wait", *short, "--timeout", f"{60 * TIMEOUT_FACTOR:g}s")
     assert waited.code == 0, f"what ends well beside them has ended well: {waited.err}"
     for shape, id_ in bombs.items():
         eventually(
@@ -89,7 +89,7 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
 
 
 @pytest.mark.parametrize("away", ["stopped", "killed"])
-def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fofoca: CommandLine, away: str) -> None:
+def test_kernel_kills_only_bombs_while_agent_is_down(fofoca: CommandLine, away: str) -> None:
     """The largest process by far is one that keeps to it; another could have more, but has not."""
     homes = Path(f"/var/lib/fofoca-lab-{fofoca.lab}/homes/{away}")
     homes.mkdir(parents=True, exist_ok=True)
@@ -109,7 +109,7 @@ def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fof
     bombs = [fofoca.submit(*small, "--", "sh", "-c", wait + bomb) for bomb in BOMBS.values()]
     for id_ in (*quiet.values(), *bombs):
         eventually(f"{id_} runs", lambda id_=id_: fofoca("logs", id_).out, 30)  # type: ignore[misc]
-    time.sleep(1.0 * PATIENCE)  # for the agent to have seen what they hold
+    time.sleep(1.0 * TIMEOUT_FACTOR)  # for the agent to have seen what they hold
     agent = agent_of(fofoca)
     if away == "killed":
         fofoca.ok("lab", "kill", "n1")
@@ -117,7 +117,7 @@ def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fof
         agent.send_signal(signal.SIGSTOP)
     try:
         (homes / "go").touch()
-        time.sleep(4.0 * PATIENCE)
+        time.sleep(4.0 * TIMEOUT_FACTOR)
     finally:
         if away == "killed":
             fofoca.ok("lab", "start", "n1")
@@ -127,5 +127,5 @@ def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fof
     for id_ in bombs:
         eventually(f"the bomb {id_} is over", lambda id_=id_: fofoca.job(id_)["state"] == "failed", 60)  # type: ignore[misc]
         assert fofoca.task(id_)["reason"].startswith("out of memory"), fofoca.task(id_)["reason"]
-    for whose, id_ in quiet.items():
-        assert (fofoca.task(id_)["state"], fofoca.task(id_)["attempt"]) == ("running", 1), (whose, fofoca.task(id_))
+    for label, id_ in quiet.items():
+        assert (fofoca.task(id_)["state"], fofoca.task(id_)["attempt"]) == ("running", 1), (label, fofoca.task(id_))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.lab import layout
 from tests.end_to_end.command_line import CommandLine, eventually
 
@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.lxc,
     pytest.mark.root,
-    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+    pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M")
 SERVE = "while :; do echo served | nc -l -p 80; done"
@@ -58,7 +58,7 @@ class Owners:
         inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-n1", FOFOCA, *words]
         return subprocess.run(inside, env=environment, capture_output=True, text=True, timeout=60, check=False)
 
-    def reach(self, job: int, user: str = "ann") -> dict[str, object]:
+    def wait_until_running(self, job: int, user: str = "ann") -> dict[str, object]:
         """Wait until a job's only task runs; its address and ports."""
 
         def running() -> dict[str, object] | None:
@@ -73,11 +73,11 @@ class Owners:
         print(line)
         job = self.run(user, node, line, *options)
 
-        def ended() -> dict[str, object] | None:
+        def finished() -> dict[str, object] | None:
             task = json.loads(self.command("job", str(job), "--json", user=user).stdout)["tasks"][0]
             return task if task["exit_code"] is not None else None
 
-        return int(eventually(f"job {job} ends", ended, 60)["exit_code"])
+        return int(eventually(f"job {job} ends", finished, 60)["exit_code"])
 
     def output(self, job: int, user: str) -> str:
         return self.command("logs", str(job), user=user).stdout
@@ -103,7 +103,7 @@ def connect(address: object, port: int = 80) -> str:
 @pytest.fixture(scope="module")
 def server(owners: Owners) -> tuple[str, str, int]:
     """Ann's service on n1: its address, its IPv6 address, its published port."""
-    task = owners.reach(owners.run("ann", "n1", SERVE, "--publish", "80", "--publish", "8099:80"))
+    task = owners.wait_until_running(owners.run("ann", "n1", SERVE, "--publish", "80", "--publish", "8099:80"))
     addresses, ports = task["addresses"], task["ports"]
     assert isinstance(addresses, list)
     assert isinstance(ports, list)
@@ -113,41 +113,39 @@ def server(owners: Owners) -> tuple[str, str, int]:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-def test_an_owners_containers_reach_each_other_and_nobody_elses(
+def test_containers_reach_only_containers_of_same_owner(
     owners: Owners, server: tuple[str, str, int], node: str
 ) -> None:
     assert owners.outcome("ann", node, connect(server[0])) == 0
     assert owners.outcome("bob", node, connect(server[0])) == 9
 
 
-def test_the_same_holds_for_ipv6(owners: Owners, server: tuple[str, str, int]) -> None:
+def test_owner_isolation_applies_to_ipv6(owners: Owners, server: tuple[str, str, int]) -> None:
     assert owners.outcome("ann", "n1", connect(server[1])) == 0
     assert owners.outcome("bob", "n1", connect(server[1])) == 9
     assert owners.host("n1", "busybox", "ping", "-6", "-c", "1", "-W", "3", server[1]).returncode == 0
 
 
-def test_a_published_port_is_reached_by_hosts_and_by_others_containers(
-    owners: Owners, server: tuple[str, str, int]
-) -> None:
+def test_published_port_is_reachable_from_hosts_and_other_owners(owners: Owners, server: tuple[str, str, int]) -> None:
     for port in (server[2], 8099):
         for node in ("n1", "n2"):
-            served(owners, node, port)
+            wait_until_served(owners, node, port)
     assert owners.outcome("bob", "n2", connect("10.78.0.1", 8099)) == 0
     assert owners.outcome("bob", "n1", connect("10.78.0.1", 8099)) == 0
     assert owners.host("n2", "busybox", "nc", "-w", "1", "10.78.0.1", "8098").stdout == ""
 
 
-def served(owners: Owners, node: str, port: int) -> None:
+def wait_until_served(owners: Owners, node: str, port: int) -> None:
     """Its server takes one connection at a time."""
 
-    def answer() -> str:
+    def response() -> str:
         return owners.host(node, "busybox", "nc", "-w", "2", "10.78.0.1", str(port)).stdout
 
-    eventually(f"{node} reaches port {port} of n1", lambda: answer() == "served\n", 10)
+    eventually(f"{node} reaches port {port} of n1", lambda: response() == "served\n", 10)
 
 
-def test_a_taken_port_is_refused_by_name(owners: Owners, server: tuple[str, str, int]) -> None:
-    for port, why in ((8099, "is taken"), (8642, "is taken"), (80, "allows 1024 to 32767")):
+def test_unavailable_port_is_refused_with_reason(owners: Owners, server: tuple[str, str, int]) -> None:
+    for port, expected_reason in ((8099, "is taken"), (8642, "is taken"), (80, "allows 1024 to 32767")):
         job = owners.run("bob", "n1", SLEEP, "--publish", f"{port}:80", "--attempts", "1")
         reason = eventually(
             "it is refused",
@@ -155,12 +153,17 @@ def test_a_taken_port_is_refused_by_name(owners: Owners, server: tuple[str, str,
                 "reason"
             ],
         )
-        eventually("it says why", lambda job=job, why=why: why in owners.command("job", str(job), user="bob").stdout)
+        eventually(
+            "it says why",
+            lambda job=job, expected_reason=expected_reason: (
+                expected_reason in owners.command("job", str(job), user="bob").stdout
+            ),
+        )
         assert reason
 
 
 @pytest.mark.parametrize("target", ["10.77.1.1 8642", "10.78.0.1 8642", "10.78.0.2 8642", "10.78.0.2 7946"])
-def test_a_container_reaches_no_host(owners: Owners, target: str) -> None:
+def test_container_cannot_reach_hosts(owners: Owners, target: str) -> None:
     address, port = target.split()
     url = f"http://{address}:{port}/v1/version"
     if port == "8642" and address != "10.77.1.1":
@@ -168,22 +171,22 @@ def test_a_container_reaches_no_host(owners: Owners, target: str) -> None:
     assert owners.outcome("ann", "n1", f"nc -w 1 {target} </dev/null && exit 0; exit 9") == 9
 
 
-def test_members_of_a_gang_find_each_other_by_the_names_they_are_given_from_their_first_instruction(
+def test_gang_members_resolve_each_other_from_the_start(
     owners: Owners,
 ) -> None:
     line = "for each in $(echo $FOFOCA_PEERS | tr , ' '); do nslookup $each | grep -q 10.77 || exit 9; done"
     gang = ["--nodes", "2", "--tasks-per-node", "2"]
     job = owners.in_lab("submit", *SMALL, *gang, "--", "sh", "-c", line, user="ann")
 
-    def ended() -> list[int] | None:
+    def finished() -> list[int] | None:
         tasks = json.loads(owners.command("job", str(job), "--json", user="ann").stdout)["tasks"]
         codes = [task["exit_code"] for task in tasks]
         return codes if None not in codes else None
 
-    assert eventually(f"all of job {job} end", ended, 60) == [0, 0, 0, 0]
+    assert eventually(f"all of job {job} end", finished, 60) == [0, 0, 0, 0]
 
 
-def test_a_gangs_tasks_on_one_node_share_a_network_also_after_their_agent_was_killed(owners: Owners) -> None:
+def test_gang_tasks_on_one_node_share_network_across_agent_restart(owners: Owners) -> None:
     line = (
         "if [ $FOFOCA_LOCAL_RANK = 0 ]; then while :; do echo of $FOFOCA_RANK | nc -l -p 7 || sleep 1; done; fi; "
         "until nc -w 1 127.0.0.1 7 </dev/null | grep -q of; do sleep 0.2; done; "
@@ -192,15 +195,16 @@ def test_a_gangs_tasks_on_one_node_share_a_network_also_after_their_agent_was_ki
     gang = ["--nodes", "2", "--tasks-per-node", "2", "--network", "shared", "--publish", "8097:7"]
     job = owners.in_lab("submit", *SMALL, *gang, "--", "sh", "-c", line, user="ann")
     for task in ("1", "3"):
-        said = ("logs", str(job), "--task", task)
+        logs_command = ("logs", str(job), "--task", task)
         eventually(
-            f"task {task} reaches all", lambda said=said: "all reached" in owners.command(*said, user="ann").stdout
+            f"task {task} reaches all",
+            lambda logs_command=logs_command: "all reached" in owners.command(*logs_command, user="ann").stdout,
         )
     tasks = json.loads(owners.command("job", str(job), "--json", user="ann").stdout)["tasks"]
     assert tasks[0]["addresses"] == tasks[1]["addresses"] != tasks[2]["addresses"] == tasks[3]["addresses"]
     node = tasks[1]["node"]
-    folder = Path("/var/lib") / f"fofoca-lab-{owners.lab.lab}" / node / "network"
-    (record,) = folder.glob(f"{job}.*.json")
+    directory = Path("/var/lib") / f"fofoca-lab-{owners.lab.lab}" / node / "network"
+    (record,) = directory.glob(f"{job}.*.json")
     host_end = json.loads(record.read_text())["interfaces"][0]["host_end"]
     owners.lab.ok("lab", "kill", node)
     owners.lab.ok("lab", "start", node)
@@ -212,7 +216,7 @@ def test_a_gangs_tasks_on_one_node_share_a_network_also_after_their_agent_was_ki
     assert host_end not in owners.host(node, "ip", "-o", "link").stdout
 
 
-def test_names_of_a_job_resolve_inside_it_across_nodes_and_not_for_others(owners: Owners) -> None:
+def test_job_dns_names_resolve_across_nodes_only_for_owner(owners: Owners) -> None:
     words = [
         "submit",
         *SMALL,
@@ -238,7 +242,7 @@ def test_names_of_a_job_resolve_inside_it_across_nodes_and_not_for_others(owners
     assert reports == 1
     owners.command("cancel", str(job), user="ann")
     alive = owners.run("ann", "n2", SLEEP)
-    owners.reach(alive)
+    owners.wait_until_running(alive)
     lookup = f"nslookup task-0.job-{alive}.fofoca | grep -q Name: && exit 0; sleep 1"
     lookup = f"for t in 1 2 3; do {lookup}; done; exit 9"
     # There is no IPv6 between these nodes, so wget, which tries the first address only, must not be told of one.
@@ -250,11 +254,11 @@ def test_names_of_a_job_resolve_inside_it_across_nodes_and_not_for_others(owners
 
 
 @pytest.mark.parametrize("option", ["--rate-in", "--rate-out"])
-def test_a_rate_is_felt(owners: Owners, option: str) -> None:
+def test_bandwidth_limit_is_enforced(owners: Owners, option: str) -> None:
     """One megabyte at 200 KiB a second, less the burst, takes seconds; without a rate it takes none."""
     serve = "head -c 1000000 /dev/zero >/tmp/zeros; httpd -f -p 81 -h /tmp"
     rate = (option, "200K")
-    sender = owners.reach(owners.run("ann", "n1", serve, *(rate if option == "--rate-out" else ())))
+    sender = owners.wait_until_running(owners.run("ann", "n1", serve, *(rate if option == "--rate-out" else ())))
     addresses = sender["addresses"]
     assert isinstance(addresses, list)
     get = f"wget -q -O /dev/null http://{addresses[0]}:81/zeros"
@@ -264,8 +268,10 @@ def test_a_rate_is_felt(owners: Owners, option: str) -> None:
     assert time.monotonic() - before > 3.0
 
 
-def test_an_open_task_is_reached_by_other_owners_and_reaches_none(owners: Owners, server: tuple[str, str, int]) -> None:
-    task = owners.reach(owners.run("bob", "n1", SERVE, "--open"), "bob")
+def test_open_task_is_reachable_by_other_owners_but_cannot_reach_them(
+    owners: Owners, server: tuple[str, str, int]
+) -> None:
+    task = owners.wait_until_running(owners.run("bob", "n1", SERVE, "--open"), "bob")
     addresses = task["addresses"]
     assert isinstance(addresses, list)
     for node in ("n1", "n2"):
@@ -281,35 +287,37 @@ def test_an_open_task_is_reached_by_other_owners_and_reaches_none(owners: Owners
         "ip link set up0 down; ip link delete br0; ip link set up0 up",
     ],
 )
-def test_what_others_take_away_of_a_hosts_network_is_put_back_for_those_that_run(
+def test_removed_host_network_state_is_restored_for_running_tasks(
     owners: Owners, server: tuple[str, str, int], taken: str
 ) -> None:
     far, near = owners.run("ann", "n2", SERVE), owners.run("ann", "n1", SLEEP)
-    addresses = owners.reach(far)["addresses"]
+    addresses = owners.wait_until_running(far)["addresses"]
     assert isinstance(addresses, list)
-    owners.reach(near)
+    owners.wait_until_running(near)
     assert owners.host("n1", "sh", "-c", taken).returncode == 0
     assert owners.outcome("ann", "n1", "true", "--attempts", "1") == 0
-    knock = f"nslookup task-0.job-{far}.fofoca | grep -q 10.77.2 && nc -w 1 {addresses[0]} 80 </dev/null"
-    again = ("exec", str(near), "--", "sh", "-c", knock)
+    probe = f"nslookup task-0.job-{far}.fofoca | grep -q 10.77.2 && nc -w 1 {addresses[0]} 80 </dev/null"
+    again = ("exec", str(near), "--", "sh", "-c", probe)
     eventually("names and routes lead there", lambda: "served" in owners.command(*again, user="ann").stdout, 15)
-    served(owners, "n2", 8099)
+    wait_until_served(owners, "n2", 8099)
     assert owners.outcome("ann", "n1", connect(server[0])) == 0
     assert owners.outcome("bob", "n1", f"nc -w 1 {server[0]} 80 </dev/null && exit 0; exit 9") == 9
     for job in (near, far):
         owners.command("cancel", str(job), user="ann")
 
 
-def test_a_killed_agents_rules_are_made_anew_and_nothing_is_left(owners: Owners, server: tuple[str, str, int]) -> None:
+def test_firewall_rules_are_rebuilt_after_agent_kill_and_cleaned_up(
+    owners: Owners, server: tuple[str, str, int]
+) -> None:
     lab = owners.lab
     jobs = [owners.run("ann", "n2", SLEEP, "--publish", "80") for _ in range(6)]
-    knocks = f"nc -w 1 {server[0]} 80 | grep served & nc -w 1 10.78.0.1 8642 && echo the host &"
-    stranger = owners.run("bob", "n2", f"exec </dev/null 2>&0; while :; do {knocks} sleep 0.1; done")
-    owners.reach(stranger, "bob")
+    probes = f"nc -w 1 {server[0]} 80 | grep served & nc -w 1 10.78.0.1 8642 && echo the host &"
+    stranger = owners.run("bob", "n2", f"exec </dev/null 2>&0; while :; do {probes} sleep 0.1; done")
+    owners.wait_until_running(stranger, "bob")
     lab.ok("lab", "kill", "n2")
     time.sleep(0.5)
     lab.ok("lab", "start", "n2")
-    tasks = [owners.reach(job) for job in jobs]
+    tasks = [owners.wait_until_running(job) for job in jobs]
     assert owners.output(stranger, "bob") == "", "while the new agent has heard of no other node, all stays closed"
     owners.command("cancel", str(stranger), user="bob")
     addresses = [str(task["addresses"][0]) for task in tasks]  # type: ignore[index]
@@ -328,7 +336,7 @@ def test_a_killed_agents_rules_are_made_anew_and_nothing_is_left(owners: Owners,
         return not left and not held and links.count(": ff") == len(records)
 
     eventually("nothing is left of them", clean)
-    later = owners.reach(owners.run("ann", "n2", SLEEP))
+    later = owners.wait_until_running(owners.run("ann", "n2", SLEEP))
     assert str(later["addresses"][0]) not in addresses  # type: ignore[index]
 
 

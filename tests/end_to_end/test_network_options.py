@@ -21,14 +21,14 @@ from typing import Any
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import CommandLine, eventually, files_below
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.lxc,
     pytest.mark.root,
-    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+    pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M", "--constraint", "node=n1")
 SLEEP = ("--", "sleep", "1000")
@@ -39,7 +39,7 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(("0.0.0.0", 9))
 while True:
     data, source = s.recvfrom(64); s.sendto(b"heard " + data, source)
 """
-UDP_ASK = """
+UDP_CLIENT = """
 import socket, sys
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(1)
 for _ in range(8):
@@ -92,12 +92,12 @@ class Host:
         return subprocess.run([*self.entering(job), *words], capture_output=True, text=True, timeout=20, check=False)
 
     def entering(self, job: int) -> list[str]:
-        own = os.readlink("/proc/self/ns/net")
+        test_namespace = os.readlink("/proc/self/ns/net")
         host = os.stat(f"/run/netns/fofoca-{self.lab.lab}-n1").st_ino
         for pid in self.pids(f"{job}.0.1"):
             with suppress(OSError):
                 namespace = os.readlink(f"/proc/{pid}/ns/net")
-                if namespace not in (own, f"net:[{host}]"):
+                if namespace not in (test_namespace, f"net:[{host}]"):
                     return ["nsenter", "-t", str(pid), "-n", "--"]
         raise AssertionError(f"no process of job {job} has a network of its own")
 
@@ -121,7 +121,7 @@ def interface(host: Host, job: int, name: str) -> dict[str, Any]:
     return dict(interface)
 
 
-def test_the_hardware_address_and_packet_size_are_those_asked_for(host: Host) -> None:
+def test_mac_address_and_mtu_match_request(host: Host) -> None:
     job, task = host.start("--mac", "02:00:00:00:ab:01", "--mtu", "1300")
     eth0 = interface(host, job, "eth0")
     assert (eth0["address"], eth0["mtu"]) == ("02:00:00:00:ab:01", 1300)
@@ -131,7 +131,7 @@ def test_the_hardware_address_and_packet_size_are_those_asked_for(host: Host) ->
     host.lab.ok("cancel", job)
 
 
-def test_a_named_network_is_a_second_interface(host: Host) -> None:
+def test_named_network_adds_second_interface(host: Host) -> None:
     one, _ = host.start("--join-network", "storage")
     two, _ = host.start("--join-network", "storage")
     addresses = [interface(host, job, "eth1")["addr_info"][0]["local"] for job in (one, two)]
@@ -141,13 +141,13 @@ def test_a_named_network_is_a_second_interface(host: Host) -> None:
     host.lab.ok("cancel", one, two)
 
 
-def test_a_network_that_no_node_has_is_explained(host: Host) -> None:
+def test_unknown_network_is_explained(host: Host) -> None:
     job = host.lab.submit(*SMALL, "--join-network", "nowhere", *SLEEP)
     eventually("the network is named", lambda: "nowhere" in host.lab.ok("job", job).out)
     host.lab.ok("cancel", job)
 
 
-def test_what_a_task_sends_is_in_its_class_at_the_uplink(host: Host) -> None:
+def test_task_traffic_has_its_class_at_uplink(host: Host) -> None:
     """The queue there is the operator's: nftables' own counter stands for it, since not every kernel has one."""
     count = (
         "table inet ffcount { chain c { type filter hook postrouting priority 10;\n"
@@ -162,31 +162,31 @@ def test_what_a_task_sends_is_in_its_class_at_the_uplink(host: Host) -> None:
     host.lab.ok("cancel", job)
 
 
-def test_a_class_that_no_node_has_is_explained(host: Host) -> None:
+def test_unknown_traffic_class_is_explained(host: Host) -> None:
     job = host.lab.submit(*SMALL, "--traffic-class", "gold", *SLEEP)
     eventually("the class is named", lambda: "gold" in host.lab.ok("job", job).out)
     host.lab.ok("cancel", job)
 
 
-def test_a_published_udp_port_answers(host: Host) -> None:
+def test_published_udp_port_responds(host: Host) -> None:
     job, task = host.start("--publish", "9/udp")
     (port,) = task["ports"]
     assert port["protocol"] == "udp"
     server = subprocess.Popen([*host.entering(job), sys.executable, "-c", UDP_ECHO])
     try:
-        asked = host.here(sys.executable, "-c", UDP_ASK, "10.78.0.1", str(port["host_port"]))
-        assert asked == "heard you\n"
+        reply = host.here(sys.executable, "-c", UDP_CLIENT, "10.78.0.1", str(port["host_port"]))
+        assert reply == "heard you\n"
     finally:
         server.kill()
         server.wait()
     host.lab.ok("cancel", job)
 
 
-def test_nobody_speaks_with_an_address_of_somebody_elses(host: Host) -> None:
+def test_container_cannot_spoof_addresses(host: Host) -> None:
     """Packets leave a container under its own addresses alone, even where it could forge others."""
     one, task = host.start()
     two, other = host.start()
-    target, own = other["addresses"][0], interface(host, one, "eth0")
+    target, eth0 = other["addresses"][0], interface(host, one, "eth0")
 
     def reaches(*options: str) -> bool:
         ping = ("busybox", "ping", "-c2", "-i0.2", "-W1", *options, target)
@@ -200,22 +200,22 @@ def test_nobody_speaks_with_an_address_of_somebody_elses(host: Host) -> None:
     host.within(one, "ip", "link", "set", "eth0", "address", "02:00:00:00:00:66")
     host.within(one, "ip", "neigh", "flush", "dev", "eth0")
     assert not reaches(), "a hardware address of nobody's"
-    host.within(one, "ip", "link", "set", "eth0", "address", own["address"])
+    host.within(one, "ip", "link", "set", "eth0", "address", eth0["address"])
     assert eventually("it is heard again under its own", reaches)
     host.within(one, "ip", "addr", "flush", "dev", "eth0")
     host.within(one, "ip", "addr", "add", f"{target}/24", "dev", "eth0")
     claim = ("busybox", "arping", "-A", "-c3", "-I", "eth0", target)
     host.within(one, *claim)
     neighbours = host.here("ip", "neigh", "show", target)
-    assert own["address"] not in neighbours, "its neighbour's address was taken over"
+    assert eth0["address"] not in neighbours, "its neighbour's address was taken over"
     host.lab.ok("cancel", one, two)
 
 
-def test_of_thirty_containers_that_die_in_all_ways_nothing_is_left(host: Host) -> None:
+def test_thirty_killed_or_cancelled_containers_leave_no_network_state(host: Host) -> None:
     """Cancelled, their processes or all of their supervision killed, and the agent killed meanwhile."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     eventually("others' are gone", lambda: not host.records())
     links = host.here("ip", "-o", "link").count(": ff")
     killed, cancelled = (_many(host, count) for count in (KILLED, CANCELLED))
@@ -223,23 +223,23 @@ def test_of_thirty_containers_that_die_in_all_ways_nothing_is_left(host: Host) -
     eventually("and are known to", lambda: _states(host, killed) | _states(host, cancelled) == {"running"}, 60)
     addresses = [str(task["addresses"][0]) for job in (killed, cancelled) for task in host.lab.job(job)["tasks"]]
     assert len(set(addresses)) == KILLED + CANCELLED
-    cancel_at, kill_agent_at = sorted(draw.sample(range(KILLED), 2))
-    for number, index in enumerate(draw.sample(range(KILLED), KILLED)):
+    cancel_at, kill_agent_at = sorted(rng.sample(range(KILLED), 2))
+    for number, index in enumerate(rng.sample(range(KILLED), KILLED)):
         if number == cancel_at:
             host.lab.ok("cancel", cancelled)
         if number == kill_agent_at:
             host.lab.ok("lab", "kill", "n1")
-        _kill(host, f"{killed}.{index}.1", everything=draw.random() < 0.5)
-        time.sleep(draw.random() * 0.02)
+        _kill(host, f"{killed}.{index}.1", everything=rng.random() < 0.5)
+        time.sleep(rng.random() * 0.02)
     host.lab.ok("lab", "start", "n1")
 
-    def left() -> list[str]:
+    def leftovers() -> list[str]:
         rules = host.here("nft", "list", "ruleset")
         traces = [each for each in addresses if f"{each} " in rules or f"{each}," in rules]
         traces += [path.name for path in host.records()]
         return traces + host.here("ip", "-o", "link").split(": ff")[links + 1 :]
 
-    eventually("nothing is left", lambda: not left(), 60)
+    eventually("nothing is left", lambda: not leftovers(), 60)
 
 
 def _many(host: Host, count: int) -> int:

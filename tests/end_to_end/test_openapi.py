@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow]
 
 SEED, EXAMPLES = "20261223", "4"
 SCHEMATHESIS = str(Path(FOFOCA).with_name("schemathesis"))
-NOT_ASKED = (
+EXCLUDED_OPERATIONS = (
     "post_nodes_name_uncordon", "post_node_accepting",  # the node is cordoned, so that no invented command runs
     "put_registries_host",  # would call hosts of invented names
     "post_keys",  # could end the token that it shows
@@ -26,12 +26,12 @@ CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,negative_data_rejection,unsupported_method"
 )
-ENDLESS = ("follow", "wait_s")
+BLOCKING_PARAMETERS = ("follow", "wait_s")
 
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    agents = Agents(tmp_path_factory.mktemp("openapi"), 1, sealed=True)
+    agents = Agents(tmp_path_factory.mktemp("openapi"), 1, encrypted=True)
     try:
         agents.start()
         yield agents
@@ -39,20 +39,22 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
         agents.end()
 
 
-def test_answers_are_as_described(agents: Agents, tmp_path: Path) -> None:
+def test_responses_conform_to_openapi_description(agents: Agents, tmp_path: Path) -> None:
     node = agents["n1"]
     node.post("/v1/nodes/n1/cordon")
     job = node.submit(argv=["true"], array="0-3")
     described = node.get("/v1/openapi.json")
     for operations in described["paths"].values():
         for operation in operations.values():
-            operation["parameters"] = [each for each in operation["parameters"] if each["name"] not in ENDLESS]
+            operation["parameters"] = [
+                each for each in operation["parameters"] if each["name"] not in BLOCKING_PARAMETERS
+            ]
     (tmp_path / "openapi.json").write_text(json.dumps(described))
     (tmp_path / "schemathesis.toml").write_text(f'parameters = {{ "path.id" = "{job}", "path.name" = "n1" }}\n')
     done = subprocess.run(
         [SCHEMATHESIS, "run", "openapi.json", "--url", node.url, "--header", f"Authorization: Bearer {node.token}",
          "--phases", "fuzzing", "--max-examples", EXAMPLES, "--seed", SEED, "--checks", CHECKS, "--no-color",
-         "--continue-on-failure", *(word for each in NOT_ASKED for word in ("--exclude-operation-id", each))],
+         "--continue-on-failure", *(word for each in EXCLUDED_OPERATIONS for word in ("--exclude-operation-id", each))],
         cwd=tmp_path, env={**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(tmp_path)}, capture_output=True,
         text=True, timeout=300, check=False,
     )  # fmt: skip

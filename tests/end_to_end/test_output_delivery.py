@@ -15,7 +15,7 @@ import pytest
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 
-KEPT_BYTES = 16 << 10
+LOG_LIMIT_BYTES = 16 << 10
 LINES = 60_000
 PIPE_BYTES = 60 << 10
 WRITTEN = "".join(f"{number}\n" for number in range(1, LINES + 1)).encode()
@@ -26,7 +26,7 @@ SMALL = ("--cpu", "100m", "--memory", "16M")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     agents = Agents(tmp_path_factory.mktemp("agents"), 1)
     config = agents["n1"].config
-    config.write_text(config.read_text().replace("[runtime]\n", f"[runtime]\nlog_bytes_max = {KEPT_BYTES}\n"))
+    config.write_text(config.read_text().replace("[runtime]\n", f"[runtime]\nlog_bytes_max = {LOG_LIMIT_BYTES}\n"))
     try:
         agents.start()
         yield agents
@@ -39,7 +39,7 @@ def fofoca(agents: Agents) -> CommandLine:
     return CommandLine("none", {"FOFOCA_API": agents["n1"].url})
 
 
-def test_a_slow_reader_of_a_run_gets_all_and_a_late_one_is_told_what_went(fofoca: CommandLine, agents: Agents) -> None:
+def test_slow_reader_gets_all_output_and_late_reader_is_warned_of_gap(fofoca: CommandLine, agents: Agents) -> None:
     words = [FOFOCA, "run", "--name", "slow", *SMALL, "--", "seq", "1", str(LINES)]
     with subprocess.Popen(words, stdout=subprocess.PIPE, bufsize=0, env=fofoca.full_environment()) as run:
         assert run.stdout is not None
@@ -51,7 +51,7 @@ def test_a_slow_reader_of_a_run_gets_all_and_a_late_one_is_told_what_went(fofoca
     assert late.code == 74
     (missing,) = re.findall(r"^fofoca: ([\d,]+) bytes of stdout between byte 8,192 and", late.err)
     assert len(late.out) + int(missing.replace(",", "")) == len(WRITTEN)
-    assert len(late.out) >= KEPT_BYTES * 3 // 4
+    assert len(late.out) >= LOG_LIMIT_BYTES * 3 // 4
     assert late.out.endswith(f"{LINES}\n")
 
 
@@ -60,7 +60,7 @@ def _unread(run: subprocess.Popen[bytes]) -> int:
     return int(struct.unpack("i", fcntl.ioctl(run.stdout, termios.FIONREAD, b"    "))[0])
 
 
-def test_a_run_whose_reader_goes_away_ends(fofoca: CommandLine, agents: Agents) -> None:
+def test_run_cancels_job_when_its_reader_closes(fofoca: CommandLine, agents: Agents) -> None:
     words = [FOFOCA, "run", "--name", "unread", *SMALL, "--", "yes"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=fofoca.full_environment()) as run:
         assert run.stdout is not None
@@ -73,7 +73,7 @@ def test_a_run_whose_reader_goes_away_ends(fofoca: CommandLine, agents: Agents) 
     assert states == ["cancelled"]
 
 
-def test_the_last_words_of_a_service_that_crashes_are_there(fofoca: CommandLine, agents: Agents) -> None:
+def test_last_output_of_crashing_service_is_available(fofoca: CommandLine, agents: Agents) -> None:
     job = int(fofoca.ok("submit", *SMALL, "--kind", "service", "--", "sh", "-c", "echo FATAL; exit 1").out)
     eventually("it crashed twice", lambda: len(agents["n1"].task(job)["previous"]) > 1)
     for words in (("logs", job), ("logs", "--previous", job), ("logs", "--attempt", 1, job)):
@@ -84,7 +84,7 @@ def test_the_last_words_of_a_service_that_crashes_are_there(fofoca: CommandLine,
     fofoca.ok("cancel", job)
 
 
-def test_a_run_outlives_the_agent_that_it_asks(fofoca: CommandLine, agents: Agents) -> None:
+def test_run_survives_restart_of_its_agent(fofoca: CommandLine, agents: Agents) -> None:
     line = "for i in 1 2 3 4 5 6; do echo $i; sleep 0.5; done"
     with subprocess.Popen(
         [FOFOCA, "run", "--name", "long", *SMALL, "--", "sh", "-c", line],
@@ -97,11 +97,11 @@ def test_a_run_outlives_the_agent_that_it_asks(fofoca: CommandLine, agents: Agen
         agents["n1"].start()
         assert run.stdout.read() == b"2\n3\n4\n5\n6\n"
         assert run.wait(60) == 0
-    eventually("it is back", agents["n1"].answers)
+    eventually("it is back", agents["n1"].is_responding)
 
 
 @pytest.mark.parametrize("words", [("run", *SMALL, "--", "echo", "x"), ("jobs",)])
-def test_what_can_not_be_written_here_is_said(words: tuple[str, ...], fofoca: CommandLine, agents: Agents) -> None:
+def test_stdout_write_error_is_reported(words: tuple[str, ...], fofoca: CommandLine, agents: Agents) -> None:
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run([FOFOCA, *words], stdout=full, stderr=subprocess.PIPE, env=fofoca.full_environment())
     assert done.returncode == 74
@@ -109,7 +109,7 @@ def test_what_can_not_be_written_here_is_said(words: tuple[str, ...], fofoca: Co
     assert b"No space left on device" in done.stderr
 
 
-def test_a_script_may_close_what_it_does_not_want(fofoca: CommandLine, agents: Agents) -> None:
+def test_run_works_with_closed_standard_streams(fofoca: CommandLine, agents: Agents) -> None:
     """The numbers of closed streams would go to connections, and output with them."""
     line = f"{FOFOCA} run --name closed {' '.join(SMALL)} -- echo hello <&- >&-"
     done = subprocess.run(["sh", "-c", line], stderr=subprocess.PIPE, env=fofoca.full_environment())

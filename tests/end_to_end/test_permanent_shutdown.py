@@ -36,7 +36,7 @@ print(run("nft list tables"), run("ip route"), *[line.split()[0] for line in run
 
 @pytest.mark.root
 @pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("nft")), reason="needs util-linux and nftables")
-def test_a_node_that_is_taken_down_for_good_leaves_no_rules_and_no_bridge_of_its_own(tmp_path):
+def test_permanent_shutdown_removes_nodes_firewall_rules_and_bridge(tmp_path):
     config = tmp_path / "agent.toml"
     config.write_text(f"""
         [node]
@@ -59,7 +59,7 @@ def test_a_node_that_is_taken_down_for_good_leaves_no_rules_and_no_bridge_of_its
 
 @pytest.mark.root
 @pytest.mark.skipif(not shutil.which("unshare"), reason="needs util-linux")
-def test_a_purge_of_the_package_never_goes_through_a_users_volume(tmp_path):
+def test_package_purge_never_deletes_through_mounted_user_volume(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("file")
     lines = f"""

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git repository")
-def test_the_main_job_runs_outside_the_checkout(tmp_path):
+def test_job_runs_outside_checkout(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
     install = ["pip", "install", "--quiet", "--disable-pip-version-check", f"git+file://{ROOT}"]
     subprocess.run([tmp_path / "venv/bin/python", "-m", *install], check=True)

@@ -33,8 +33,8 @@ CMD ["world"]
 class Podman:
     """One with a storage of its own."""
 
-    def __init__(self, folder: Path) -> None:
-        self._options = ["--root", f"{folder}/root", "--runroot", f"{folder}/run", "--storage-driver", "vfs"]
+    def __init__(self, directory: Path) -> None:
+        self._options = ["--root", f"{directory}/root", "--runroot", f"{directory}/run", "--storage-driver", "vfs"]
 
     def __call__(self, *arguments: str | Path) -> str:
         command = ["podman", *self._options, *map(str, arguments)]
@@ -68,7 +68,7 @@ def _make_image(podman: Podman, tmp_path: Path) -> None:
     podman("build", "-q", "--network", "none", "-t", "localhost/app:1", context)
 
 
-async def test_every_form_of_one_image_is_the_same_image(podman: Podman, tmp_path: Path) -> None:
+async def test_all_archive_formats_import_as_same_image(podman: Podman, tmp_path: Path) -> None:
     forms = ("docker-archive", "oci-archive", "oci-dir")
     for form in forms:
         podman("save", "-q", "--format", form, "-o", tmp_path / form, "localhost/app:1")
@@ -84,7 +84,7 @@ async def test_every_form_of_one_image_is_the_same_image(podman: Podman, tmp_pat
     digests = {await import_(tmp_path / form) for form in forms}
     assert len(digests) == 1
     digest = digests.pop()
-    config = store.facts(digest).config
+    config = store.metadata(digest).config
     assert (config.command, config.user, config.workdir) == (("/opt/app", "world"), "1234", "/opt")
     assert ("GREETING", "hi") in config.env
     assert (store.rootfs(digest) / "opt/app").read_text() == "#!/bin/sh\n"

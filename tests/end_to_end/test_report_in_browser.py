@@ -25,7 +25,7 @@ def parts_of(page: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
-def test_a_report_opens_offline_and_draws_every_part(tmp_path: Path) -> None:
+def test_report_opens_offline_and_renders_every_part(tmp_path: Path) -> None:
     assert BROWSER is not None
     work = lublin(jobs=300, processors=64, seed=1, load=0.8)
     work.name = "</script><script>document.title='taken over'</script>"

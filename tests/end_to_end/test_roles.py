@@ -28,20 +28,20 @@ LAST = ("requeue", "DELETE ")
 REFUSED = (403, 404)
 LOST = "DELETE /v1/nodes/{name}/tasks/{id}"
 """Answered of jobs whose record is lost; of no other it tells whether it is there."""
-NOBODYS = f"{'0' * 32}~n1"
-NOT_THERE = {
+UNKNOWN_SESSION = f"{'0' * 32}~n1"
+NONEXISTENT = {
     "id": "900001",
     "service": "nothing",
     "schedule": "nothing",
     "volume": "nothing",
     "key": "b:u:{}:99",
     "token": "0" * 12,
-    "session": NOBODYS,
+    "session": UNKNOWN_SESSION,
 }
 JOB = {"argv": ["sleep", "600"], "image": "busybox", "cpu_milli": 10, "memory_bytes": 8 << 20}
 OTHER = "eve"
-KEPT = re.compile("/v1/(service|schedule|volume)s/")
-SEES = {
+NAMED_RESOURCE = re.compile("/v1/(service|schedule|volume)s/")
+LISTINGS = {
     "GET /v1/jobs": '"owner":"{}"',
     "GET /v1/schedules": '"owner":"{}"',
     "GET /v1/services": '"owner":"{}"',
@@ -95,7 +95,7 @@ def documented() -> list[tuple[list[str], dict[str, str]]]:
     return [(re.findall(r"`([^`]+)`", first), dict(zip(roles, cells, strict=True))) for first, *cells in rows]
 
 
-def test_every_request_is_in_a_row_and_every_row_has_one() -> None:
+def test_every_request_has_row_and_every_row_has_request() -> None:
     rows = documented()
     numbers = {_row(rows, request) for request in REQUESTS}
     assert numbers == set(range(len(rows)))
@@ -110,15 +110,15 @@ def _row(rows: list[tuple[list[str], dict[str, str]]], request: str) -> int:
 def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
     fofoca.ok("lab", "up", "--nodes", 1)
     record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
-    place = parse_address(f"unix://{record['nodes'][0]['api_socket']}")
+    address = parse_address(f"unix://{record['nodes'][0]['api_socket']}")
 
     def agents(name: str, role: str) -> tuple[Agents, str]:
         token = fofoca.ok("token", "create", name, "--role", role).out.strip()
-        shown = Agents([place], token)
+        shown = Agents([address], token)
         shown.get("/v1/version" if role != Role.DOOR else "/v1/applications")
         return shown, id_of(token)
 
-    def things(name: str, role: str, title: str, number: int) -> dict[str, str]:
+    def create_resources(name: str, role: str, title: str, number: int) -> dict[str, str]:
         """Something of every kind, and a token that is not needed any more."""
         mine, _ = agents(name, role)
         volume = {"name": title, "target": "/data"}
@@ -142,8 +142,10 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
     made = {}
     for number, role in enumerate(Role, 1):
         name = f"the-{role}"
-        own = things(name, role, f"own-{role}", number) if role is not Role.DOOR else {}
-        made[str(role)] = Caller(name, agents(name, role)[0], own, things(OTHER, "user", f"eves-{role}", number))
+        own = create_resources(name, role, f"own-{role}", number) if role is not Role.DOOR else {}
+        made[str(role)] = Caller(
+            name, agents(name, role)[0], own, create_resources(OTHER, "user", f"eves-{role}", number)
+        )
     eve = agents(OTHER, "user")[0]
     eve.post("/v1/jobs", {**JOB, "memory_bytes": 1 << 50})  # which waits
     ends = eve.post("/v1/jobs", {**JOB, "argv": ["true"]}).json()["id"]
@@ -152,59 +154,59 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
     fofoca("lab", "down")
 
 
-def test_each_role_may_do_what_the_page_says(callers: dict[str, Caller]) -> None:
-    rows, wrong = documented(), []
+def test_each_role_has_documented_permissions(callers: dict[str, Caller]) -> None:
+    rows, mismatches = documented(), []
     requests = [each for each in REQUESTS if each != LOST]
     for request in sorted(requests, key=lambda each: any(word in each for word in LAST)):
         for role, cell in rows[_row(rows, request)][1].items():
-            if (access := _may(callers[role], request, cell)) != cell:
-                wrong.append(f"{heading(request)}: {role} may {access}, and the page says {cell}")
-    assert not wrong, "\n".join(wrong)
+            if (access := _permission(callers[role], request, cell)) != cell:
+                mismatches.append(f"{heading(request)}: {role} may {access}, and the page says {cell}")
+    assert not mismatches, "\n".join(mismatches)
 
 
-def _may(caller: Caller, request: str, cell: str) -> str:
+def _permission(caller: Caller, request: str, cell: str) -> str:
     """What a caller may, in the page's words; `cell` tells apart what can't be."""
-    if request in SEES:
-        return _sees(caller, request, cell)
-    if not _thing(request):
-        return "no" if _ask(caller, request, {})[0] == 403 else "yes"
-    theirs = _ask(caller, request, caller.others, OTHER)
+    if request in LISTINGS:
+        return _listing_permission(caller, request, cell)
+    if not _resource_kind(request):
+        return "no" if _send(caller, request, {})[0] == 403 else "yes"
+    theirs = _send(caller, request, caller.others, OTHER)
     if theirs[0] not in REFUSED:
         return "all"
-    if theirs[0] == 404 and cell == "all" and theirs != _ask(caller, request, NOT_THERE, OTHER):
+    if theirs[0] == 404 and cell == "all" and theirs != _send(caller, request, NONEXISTENT, OTHER):
         return "all"  # it is there, and has no script, say
-    if theirs != (nothing := _ask(caller, request, NOT_THERE, OTHER)):
+    if theirs != (nothing := _send(caller, request, NONEXISTENT, OTHER)):
         return f"know of others' ({theirs}, and {nothing} for what is not there)"
     if not caller.own:
         return "no"
-    mine = _ask(caller, request, caller.own)
-    return "own" if mine[0] not in REFUSED or (mine[0] != 403 and mine != _ask(caller, request, NOT_THERE)) else "no"
+    mine = _send(caller, request, caller.own)
+    return "own" if mine[0] not in REFUSED or (mine[0] != 403 and mine != _send(caller, request, NONEXISTENT)) else "no"
 
 
-def _sees(caller: Caller, request: str, cell: str) -> str:
-    status, text = _ask(caller, request, {})
+def _listing_permission(caller: Caller, request: str, cell: str) -> str:
+    status, text = _send(caller, request, {})
     if status == 403:
         return "no"
     if text == "[]" and request == "GET /v1/advice":
         return cell  # what tasks need is known after minutes
-    return "all" if SEES[request].format(OTHER) in text.replace(" ", "") else "own"
+    return "all" if LISTINGS[request].format(OTHER) in text.replace(" ", "") else "own"
 
 
-def _thing(request: str) -> str:
+def _resource_kind(request: str) -> str:
     """The part of the path that names what is somebody's."""
-    if kept := KEPT.search(request):
-        return kept[1]
+    if match := NAMED_RESOURCE.search(request):
+        return match[1]
     if request == "POST /v1/sites":
         return "key"
-    return next((part for part in NOT_THERE if f"{{{part}}}" in request), "")
+    return next((part for part in NONEXISTENT if f"{{{part}}}" in request), "")
 
 
-def _ask(caller: Caller, request: str, things: dict[str, str], owner: str = "") -> tuple[int, str]:
+def _send(caller: Caller, request: str, resources: dict[str, str], owner: str = "") -> tuple[int, str]:
     """Ask for a thing; the status, and the answer without what it is called."""
     method, path = request.split()
-    name = things.get(_thing(request), "nothing").format(owner or caller.name)
+    name = resources.get(_resource_kind(request), "nothing").format(owner or caller.name)
     target = re.sub(r"{[\w:]+}", name, path.replace("/nodes/{name}/history", "/nodes/n1/history"))
-    if KEPT.search(path) and owner:
+    if NAMED_RESOURCE.search(path) and owner:
         target += f"?owner={owner}"
     if method in ("PUT", "PATCH") and "/v1/services/" in path:
         target += "&plan=1" if "?" in target else "?plan=1"
@@ -214,7 +216,7 @@ def _ask(caller: Caller, request: str, things: dict[str, str], owner: str = "") 
     if request == "POST /v1/sites":
         body = site(name, owner or caller.name)
     try:
-        answer = caller.agents.request(method, target, None if method in ("GET", "DELETE") else body)
-        return answer.status, answer.body.decode(errors="replace").replace(name, "X")
+        response = caller.agents.request(method, target, None if method in ("GET", "DELETE") else body)
+        return response.status, response.body.decode(errors="replace").replace(name, "X")
     except ApiProblem as problem:
         return problem.status, json.dumps(problem.document).replace(name, "X")

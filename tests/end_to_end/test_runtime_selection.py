@@ -11,15 +11,15 @@ import pytest
 
 from node.containers.runtime import supervisor
 from node.containers.runtime.errors import UnavailableError
-from node.containers.runtime.factory import lxc_obstacles, open_runtime
+from node.containers.runtime.factory import lxc_problems, open_runtime
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.lxc.shared_files import SHARED_FILTER
 from node.containers.runtime.spec import ContainerSpec
 
-needs_lxc = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+needs_lxc = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
 
-async def test_plain_processes_work_for_everybody(tmp_path: Path) -> None:
+async def test_process_runtime_needs_no_privileges(tmp_path: Path) -> None:
     runtime = await open_runtime("process", tmp_path)
     assert runtime.name == "process"
     assert runtime.features == frozenset()
@@ -27,7 +27,7 @@ async def test_plain_processes_work_for_everybody(tmp_path: Path) -> None:
 
 @pytest.mark.lxc
 @needs_lxc
-async def test_a_directory_that_mapped_users_may_not_pass_is_named(tmp_path: Path) -> None:
+async def test_directory_inaccessible_to_mapped_users_is_reported(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir()
     closed.chmod(0o700)
@@ -36,16 +36,16 @@ async def test_a_directory_that_mapped_users_may_not_pass_is_named(tmp_path: Pat
         await open_runtime("lxc", closed / "run", f"fofoca-test-{os.getpid()}")
 
 
-async def test_what_stands_against_lxc_is_said_with_its_remedy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_missing_lxc_is_reported_with_fix(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     supervisor.build(tmp_path / "bin")
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert any("install the package lxc" in obstacle for obstacle in lxc_obstacles())
+    assert any("install the package lxc" in reason for reason in lxc_problems())
     with pytest.raises(UnavailableError, match="lxc-execute is not installed"):
         await open_runtime("lxc", tmp_path)
     assert (await open_runtime("auto", tmp_path)).name == "process"
 
 
-async def test_tasks_of_a_node_with_containers_never_run_without_one_by_themselves(
+async def test_node_that_used_containers_never_falls_back_to_processes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """They would run as root, with all that the agent may."""
@@ -59,29 +59,31 @@ async def test_tasks_of_a_node_with_containers_never_run_without_one_by_themselv
 
 @pytest.mark.lxc
 @needs_lxc
-async def test_no_agent_ends_the_containers_of_another_one(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """Their control groups may have the same name, as by default, or one be below the other's, as in the manual."""
-    folders = [Path(tempfile.mkdtemp(prefix="fofoca-other.")) for _ in "ab"]
-    for each in folders:
+    directories = [Path(tempfile.mkdtemp(prefix="fofoca-other.")) for _ in "ab"]
+    for each in directories:
         each.chmod(0o711)
     groups = lxc_runtime._cgroups.root
-    above = await open_runtime("lxc", folders[0], f"{groups}-above")
-    below = await open_runtime("lxc", folders[1], f"{groups}-above/n1")
-    own = f"{os.getpid()}.1.1"  # its agent is found by its name, which other tests' containers must not have meanwhile
+    above = await open_runtime("lxc", directories[0], f"{groups}-above")
+    below = await open_runtime("lxc", directories[1], f"{groups}-above/n1")
+    unique_name = (
+        f"{os.getpid()}.1.1"  # its agent is found by its name, which other tests' containers must not have meanwhile
+    )
     try:
-        for name, runtime in ((own, lxc_runtime), ("2.1.1", below)):
+        for name, runtime in ((unique_name, lxc_runtime), ("2.1.1", below)):
             spec = ContainerSpec(name=name, argv=("sleep", "600"), rootfs=busybox_image, user_base=300_000)
             await runtime.prepare(spec)
             await runtime.start(spec)
         with pytest.raises(
             UnavailableError, match=rf"of another agent.* {lxc_runtime._root}; set runtime\.cgroup_root"
         ):
-            await open_runtime("lxc", folders[0], groups)
+            await open_runtime("lxc", directories[0], groups)
         assert await above.recover() == []
         await above.purge()
-        assert lxc_runtime.usage()[own].pids
+        assert lxc_runtime.usage()[unique_name].pids
         assert below.usage()["2.1.1"].pids
     finally:
         await below.purge()
-    for each in folders:
+    for each in directories:
         shutil.rmtree(each)

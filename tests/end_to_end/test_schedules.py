@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
-from tests.end_to_end.command_line import FOFOCA, PATIENCE, CommandLine, eventually
-from tests.end_to_end.transcript import lines_of
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.command_line import FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.transcript import commands_of
 
-pytestmark = [pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())), pytest.mark.slow]
+pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -24,11 +24,11 @@ def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
 
 
 def schedule(lab: CommandLine, name: str) -> dict[str, Any]:
-    (told,) = (each for each in lab.ok("schedule", "ls", "--json").json if each["name"] == name)
-    return told
+    (entry,) = (each for each in lab.ok("schedule", "ls", "--json").json if each["name"] == name)
+    return entry
 
 
-def test_a_job_comes_back_also_when_its_keeper_is_lost_and_never_twice(lab: CommandLine) -> None:
+def test_schedule_survives_controller_failure_without_duplicate_runs(lab: CommandLine) -> None:
     lab.ok("submit", "--every", "5s", "--name", "tick", "--", "date")
     eventually("it ran", lambda: any(run["state"] == "succeeded" for run in schedule(lab, "tick")["runs"]))
     job = schedule(lab, "tick")["runs"][0]["job"]
@@ -52,9 +52,9 @@ def test_a_job_comes_back_also_when_its_keeper_is_lost_and_never_twice(lab: Comm
     assert lab.ok("schedule", "ls", "--json").json == []
 
 
-def test_a_user_s_mistakes_are_named(lab: CommandLine) -> None:
+def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
     lab.ok("submit", "--every", "day@03:00", "--timezone", "America/Sao_Paulo", "--", "date")
-    for words, said in (
+    for words, expected_error in (
         (("submit", "--every", "day@03:00", "--", "date"), "schedule date is there already"),
         (("submit", "--every", "sometimes", "--name", "x", "--", "date"), '--every: "sometimes" is not valid'),
         (("submit", "--every", "day", "--timezone", "Brazil", "--name", "x", "--", "date"), '--timezone: "Brazil"'),
@@ -64,26 +64,26 @@ def test_a_user_s_mistakes_are_named(lab: CommandLine) -> None:
     ):
         refused = lab(*words)
         assert refused.code == 2, refused
-        assert said in refused.err
+        assert expected_error in refused.err
     lab.ok("schedule", "rm", "date")
 
 
-def test_what_the_manual_has_one_try_works(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> None:
     environment = {**fofoca.full_environment(), "FOFOCA_LAB": f"{fofoca.lab}t"}
     environment["PATH"] = f"{Path(FOFOCA).parent}:{environment['PATH']}"
-    said = {}
+    outputs = {}
     try:
-        for command in lines_of("docs/schedules.md", "Try it"):
+        for command in commands_of("docs/schedules.md", "Try it"):
             if command.startswith(("fofoca", "sleep")):
                 ran = subprocess.run(
                     ["bash", "-c", command], env=environment, cwd=tmp_path, capture_output=True, text=True, check=False,
-                    timeout=120 * PATIENCE,
+                    timeout=120 * TIMEOUT_FACTOR,
                 )  # fmt: skip
                 assert ran.returncode == 0, (command, ran.stderr)
-                said[command] = ran.stdout
+                outputs[command] = ran.stdout
     finally:
         subprocess.run([FOFOCA, "lab", "down"], env=environment, capture_output=True, check=False)
-    assert "succeeded" in said["fofoca schedule show tick"]
+    assert "succeeded" in outputs["fofoca schedule show tick"]
 
 
 def test_suspension_stops_a_user_s_workloads_and_survives_a_restart(lab: CommandLine) -> None:

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 import pytest
 
 from node.containers.images.busybox import build_busybox_rootfs
-from node.containers.runtime.factory import lxc_obstacles
-from tests.end_to_end.command_line import CommandLine, Ran, eventually
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.load import Load
 
-pytestmark = [pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())), pytest.mark.slow]
+pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
 
 SMALL = ("--cpu", "100m", "--memory", "64M")
 SERVE = 'mkdir /tmp/www; echo "version $V $(hostname)" >/tmp/www/index.html; exec httpd -f -p 8080 -h /tmp/www'
@@ -79,13 +79,13 @@ def address(lab: CommandLine) -> str:
     return str(address)
 
 
-def of_host(lab: CommandLine, node: str) -> Ran:
+def request_from_host(lab: CommandLine, node: str) -> CommandResult:
     """What a program of the host itself gets at the address that `service show` prints."""
     (printed,) = re.findall(r"^address: (\S+) ", lab.ok("service", "show", "web").out, re.MULTILINE)
     return lab("lab", "exec", node, "--", "curl", "-sm", "5", f"http://{printed}:8080")
 
 
-def test_proxies_that_look_a_name_up_once_lose_no_request_when_a_new_version_comes(lab: CommandLine) -> None:
+def test_proxies_that_resolve_once_lose_no_request_during_rollout(lab: CommandLine) -> None:
     deploy(lab, 1)
     before = address(lab)
     for name, port, command in (
@@ -96,30 +96,30 @@ def test_proxies_that_look_a_name_up_once_lose_no_request_when_a_new_version_com
     with Load(lab, ("n1", "n2"), (8081, 8082)) as load:
         deploy(lab, 2)
         lab.ok("service", "restart", "web")
-        answers = load.end()
-    assert (answers["bad"], answers["statuses"]) == ([], [200])
-    assert answers["seen"] == ["version 1", "version 2"]
+        results = load.stop()
+    assert (results["bad"], results["statuses"]) == ([], [200])
+    assert results["seen"] == ["version 1", "version 2"]
     assert address(lab) == before
 
 
 @pytest.mark.parametrize("filtered", [1, 0])
-def test_it_leads_to_all_instances_in_turn_from_any_container_of_its_owner(lab: CommandLine, filtered: int) -> None:
+def test_address_balances_over_instances_from_any_container_of_owner(lab: CommandLine, filtered: int) -> None:
     """`filtered`: whether the host's rules see what stays on a bridge, as with Docker beside the agent."""
     deploy(lab, 3)
-    there, line = address(lab), "for i in $(seq 8); do wget -qO- http://web:8080; done"
+    service_address, line = address(lab), "for i in $(seq 8); do wget -qO- http://web:8080; done"
     for node in ("n1", "n2"):
         lab.ok("lab", "exec", node, "--", "sysctl", "-qw", f"net.bridge.bridge-nf-call-iptables={filtered}")
     for node in ("n1", "n2"):
-        said = Counter(inside(lab, line, "--constraint", f"node={node}").splitlines())
-        assert len(said) == 2
-        assert min(said.values()) >= 3, "the turn may begin anew when an old one leaves"
+        responses = Counter(inside(lab, line, "--constraint", f"node={node}").splitlines())
+        assert len(responses) == 2
+        assert min(responses.values()) >= 3, "the turn may begin anew when an old one leaves"
     assert sum(Counter(lab.ok("exec", "web", "--", "sh", "-c", line).out.splitlines()).values()) == 8
     stranger = CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", "stranger").out.strip()})
-    asked = f"for i in 1 2; do timeout 1 wget -qO- http://{there}:8080; done; true"
-    assert [inside(stranger, asked, "--constraint", f"node={node}") for node in ("n1", "n2")] == ["", ""]
+    probe = f"for i in 1 2; do timeout 1 wget -qO- http://{service_address}:8080; done; true"
+    assert [inside(stranger, probe, "--constraint", f"node={node}") for node in ("n1", "n2")] == ["", ""]
 
 
-def test_an_instance_sees_the_address_of_who_asks_its_node(lab: CommandLine) -> None:
+def test_instance_sees_clients_source_address(lab: CommandLine) -> None:
     lab.ok("service", "deploy", "seen", "--image", "busybox", *SMALL, "--replicas", 2, "--apart", "self", "--publish",
            "8088:8080", "--", "httpd", "-f", "-v", "-p", "8080")  # fmt: skip
     for _ in range(3):
@@ -135,28 +135,28 @@ def test_an_instance_sees_the_address_of_who_asks_its_node(lab: CommandLine) -> 
     lab.ok("service", "rm", "seen")
 
 
-def test_without_instances_connections_are_refused_at_once_and_flushed_rules_come_back(lab: CommandLine) -> None:
+def test_connections_are_refused_without_instances_and_flushed_rules_return(lab: CommandLine) -> None:
     deploy(lab, 4)
     lab.ok("service", "scale", "web", 0)
     line = "timeout 20 wget -qO- http://web:8080 2>&1; true"
     eventually("refused", lambda: "Connection refused" in inside(lab, line))
-    assert of_host(lab, "n1").code == 7, "refused"
+    assert request_from_host(lab, "n1").code == 7, "refused"
     lab.ok("service", "scale", "web", 1)
     for node in ("n1", "n2"):
         lab.ok("lab", "exec", node, "--", "nft", "flush", "ruleset")
     eventually("answered again", lambda: inside(lab, line).startswith("version 4"))
     for node in ("n1", "n2"):
-        eventually(f"{node}'s programs, too", lambda at=node: of_host(lab, at).out.startswith("version 4"))  # type: ignore[misc]
+        eventually(f"{node}'s programs, too", lambda at=node: request_from_host(lab, at).out.startswith("version 4"))  # type: ignore[misc]
 
 
-def test_when_a_host_is_lost_who_asks_is_led_to_another_instance(lab: CommandLine) -> None:
+def test_clients_reach_another_instance_when_host_fails(lab: CommandLine) -> None:
     deploy(lab, 5)
     lab.ok("service", "restart", "web")
     assert {each["node"] for each in lab.ok("service", "show", "web", "--json").json["instances"]} == {"n1", "n2"}
     line = "for i in $(seq 80); do wget -qO- http://web:8080 || echo failed; sleep 0.1; done"
-    asking = lab.start("run", "-q", "--image", "busybox", *SMALL, "--constraint", "node=n1", "--", "sh", "-c", line)
+    client = lab.start("run", "-q", "--image", "busybox", *SMALL, "--constraint", "node=n1", "--", "sh", "-c", line)
     time.sleep(3)
     lab.ok("lab", "kill", "--host", "n2")
-    said = Counter(asking.communicate(timeout=120)[0].splitlines())
+    responses = Counter(client.communicate(timeout=120)[0].splitlines())
     lab.ok("lab", "start", "n2")
-    assert (said["failed"], said.total(), len(said)) == (0, 80, 2)
+    assert (responses["failed"], responses.total(), len(responses)) == (0, 80, 2)

@@ -41,14 +41,14 @@ class Simulated(Machines):
             for node in nodes
         ]
         super().__init__(hosts, [host.name for host in hosts], Links())
-        self.where: list[str] = []
+        self.placements: list[str] = []
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         """Note where it is."""
-        self.where.append(host.name)
+        self.placements.append(host.name)
         return inf
 
-    def on_answer(self, answer: object, event: Event) -> None:
+    def on_response(self, response: object, event: Event) -> None:
         """The job's id is of no interest here."""
 
     def play(self, home: str) -> list[str]:
@@ -59,7 +59,7 @@ class Simulated(Machines):
             spec = JobSpec("x", ("sleep", "600"), Resources(cpu_milli, mib * MIB))
             self.post(self.hosts[home], SubmitJob("tests", spec, self.kernel.now))
             self.kernel.run_until(20.0 + 5.0 * number)
-        return self.where
+        return self.placements
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def cluster(tmp_path: Path) -> Iterator[Agents]:
         agents.end()
 
 
-def test_a_workload_is_placed_on_the_same_nodes_by_agents_and_by_the_simulator(cluster: Agents) -> None:
+def test_agents_and_simulator_place_workload_on_same_nodes(cluster: Agents) -> None:
     home = cluster["n1"]
     live = []
     for cpu_milli, mib in WORKLOAD:

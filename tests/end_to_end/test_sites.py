@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from node.gateway.proxy.catalogue import DEMO
 from scheduler.model.config import SITE_LINGER_S
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
 CLIENT = str(Path(__file__).with_name("gateway_client.py"))
-DOORS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
+GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 CATALOGUE = f"""
 [app.roomy]
 image = "busybox"
@@ -28,7 +28,7 @@ pids = 256
 """
 """The demo with more processes. Its httpd forks for each connection, and drops those beyond the demo's limit of 16."""
 
-pytestmark = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def site_at(lab: CommandLine, node: str, key: str) -> dict[str, Any]:
     return shown
 
 
-def wish(lab: CommandLine, key: str, **fields: object) -> dict[str, Any]:
+def request_site(lab: CommandLine, key: str, **fields: object) -> dict[str, Any]:
     """POST /v1/sites as a front end that speaks JSON; the site once it is awake."""
     user = key.split(":")[2]
     body = {"backend": key, "user": user, "application": "demo;port=8080", "domains": [f"{user}.br"],
@@ -68,73 +68,75 @@ def wish(lab: CommandLine, key: str, **fields: object) -> dict[str, Any]:
     platform = CommandLine(
         lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", "platform", "--role", "admin").out.strip()}
     )
-    made: dict[str, Any] = platform.ok("lab", "exec", "n2", "--", sys.executable, "-c", script, json.dumps(body)).json
-    assert made["phase"] == "awake", made
-    return made
+    created: dict[str, Any] = platform.ok(
+        "lab", "exec", "n2", "--", sys.executable, "-c", script, json.dumps(body)
+    ).json
+    assert created["phase"] == "awake", created
+    return created
 
 
 def jobs_of(lab: CommandLine, owner: str) -> list[dict[str, Any]]:
     return [job for job in lab.ok("jobs", "--json").json if job["owner"] == owner]
 
 
-def test_a_hundred_requests_at_three_doors_start_one_container(lab: CommandLine) -> None:
-    answers = client(lab, "burst", 100, "b:u:many:1", *DOORS)
-    assert len(answers) == 1, answers
-    ((answer, count),) = answers.items()
+def test_hundred_requests_at_three_gateways_start_one_container(lab: CommandLine) -> None:
+    responses = client(lab, "burst", 100, "b:u:many:1", *GATEWAYS)
+    assert len(responses) == 1, responses
+    ((response, count),) = responses.items()
     assert count == 100
-    assert answer.startswith("200 hello from b-u-many-1\n"), answer
-    assert "site b:u:many:1\ninstance 1\nnode n" in answer
+    assert response.startswith("200 hello from b-u-many-1\n"), response
+    assert "site b:u:many:1\ninstance 1\nnode n" in response
     assert len(jobs_of(lab, "many")) == 1
 
 
-def test_an_idle_site_is_frozen_thawed_by_a_request_and_stopped_later(lab: CommandLine) -> None:
+def test_idle_site_is_frozen_thawed_by_request_and_later_stopped(lab: CommandLine) -> None:
     key = "b:u:idle:1"
-    job = wish(lab, key)["job"]
+    job = request_site(lab, key)["job"]
     lab.ok("exec", job, "--", "sh", "-c", "echo said >/proc/1/fd/1")
-    wish(lab, key, idle_minutes=0.02)
+    request_site(lab, key, idle_minutes=0.02)
     eventually("frozen", lambda: site(lab, key)["phase"] == "frozen")
-    (answer,) = client(lab, "many", 1, "idle.br", DOORS[2])
-    assert answer.startswith("200 hello")
+    (response,) = client(lab, "many", 1, "idle.br", GATEWAYS[2])
+    assert response.startswith("200 hello")
     eventually("frozen again", lambda: site(lab, key)["phase"] == "frozen")
-    thawed = wish(lab, key, idle_minutes=0.02, frozen_minutes=0.02)
+    thawed = request_site(lab, key, idle_minutes=0.02, frozen_minutes=0.02)
     assert thawed["job"] == job, "it was thawed, not started anew"
     eventually("asleep", lambda: site(lab, key)["phase"] == "asleep")
     assert lab.job(job)["state"] == "cancelled"
     assert f"[{job}] said" in lab.ok("logs", key).out, "its log is found by its own name, also while it sleeps"
-    assert wish(lab, key)["job"] != job
+    assert request_site(lab, key)["job"] != job
 
 
-def test_a_site_whose_place_was_taken_while_it_slept_answers_elsewhere(lab: CommandLine) -> None:
+def test_frozen_site_whose_capacity_was_taken_starts_elsewhere(lab: CommandLine) -> None:
     key = "b:u:slept:1"
-    node = wish(lab, key, idle_minutes=0.02, memory_mib=600)["node"]
+    node = request_site(lab, key, idle_minutes=0.02, memory_mib=600)["node"]
     eventually("frozen", lambda: site(lab, key)["phase"] == "frozen")
     there = lab.nodes()[node]
     free = there["allocatable"]["memory_bytes"] - there["committed"]["memory_bytes"]
     others = lab.submit("--constraint", f"node={node}", "--memory", free, "--image", "busybox", "--", "sleep", 300)
     eventually("its place is taken", lambda: lab.job(others)["state"] == "running")
-    assert client(lab, "many", 1, "slept.br", DOORS[2]).popitem()[0].startswith("200 hello")
+    assert client(lab, "many", 1, "slept.br", GATEWAYS[2]).popitem()[0].startswith("200 hello")
     assert site(lab, key)["node"] != node
     lab.ok("cancel", others)
 
 
-def test_all_sites_of_an_application_get_new_containers_and_no_request_fails(lab: CommandLine, tmp_path: Path) -> None:
+def test_restarting_all_sites_of_application_fails_no_request(lab: CommandLine, tmp_path: Path) -> None:
     done, before = tmp_path / "done", {f"b:u:patched:{number}": 0 for number in (1, 2, 3)}
-    before = {key: wish(lab, key)["job"] for key in before}
-    asking = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", "patched.br", DOORS[0], done)
+    before = {key: request_site(lab, key)["job"] for key in before}
+    requester = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", "patched.br", GATEWAYS[0], done)
     try:
         eventually("the first answer", (tmp_path / "asking").exists)
         restarted = lab.ok("site", "restart", "--application", "demo", "--owner", "patched").out.split()
         done.touch()
-        out, err = asking.communicate(timeout=30)
+        out, err = requester.communicate(timeout=30)
     finally:
-        stop(asking)
+        stop(requester)
     assert sorted(restarted) == sorted(before)
     assert all(site(lab, key)["job"] != job for key, job in before.items())
-    assert all(answer.startswith("200 ") for answer in json.loads(out)), (out, err)
+    assert all(response.startswith("200 ") for response in json.loads(out)), (out, err)
 
 
-def test_a_container_says_that_its_own_site_is_busy_and_no_others(lab: CommandLine) -> None:
-    job, other = wish(lab, "b:u:busy:1")["job"], wish(lab, "b:u:busy:2")["key"]
+def test_container_can_mark_only_its_own_site_busy(lab: CommandLine) -> None:
+    job, other = request_site(lab, "b:u:busy:1")["job"], request_site(lab, "b:u:busy:2")["key"]
     script = (
         "printf 'POST /v1/sites/%s/busy HTTP/1.1\\r\\nContent-Length: 14\\r\\n\\r\\n{\"for_s\": 600}' $KEY | "
         "nc -w 25 $(ip route | awk '/^default/ {print $3}') 8651"
@@ -143,107 +145,117 @@ def test_a_container_says_that_its_own_site_is_busy_and_no_others(lab: CommandLi
     assert "HTTP/1.1 404" in lab("exec", job, "--", "sh", "-c", f"KEY={other}; {script}").out
 
 
-def test_no_request_fails_while_the_node_of_a_site_drains(lab: CommandLine, tmp_path: Path) -> None:
+def test_no_request_fails_while_sites_node_drains(lab: CommandLine, tmp_path: Path) -> None:
     key, done = "b:u:drain:1", tmp_path / "done"
-    old = wish(lab, key)
-    door = next(door for number, door in enumerate(DOORS, start=1) if f"n{number}" != old["node"])
-    asking = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", key, door, done)
+    old = request_site(lab, key)
+    gateway = next(gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" != old["node"])
+    requester = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", key, gateway, done)
     try:
         eventually("the first answer", (tmp_path / "asking").exists)
         lab.ok("drain", old["node"])
         moved = eventually("moved", lambda: (now := site(lab, key))["node"] not in ("", old["node"]) and now)
         eventually("the old one ended", lambda: lab.job(old["job"])["state"] == "cancelled")
         done.touch()
-        out, err = asking.communicate(timeout=30)
+        out, err = requester.communicate(timeout=30)
     finally:
-        stop(asking)
+        stop(requester)
         lab.ok("uncordon", old["node"])
-    answers: dict[str, int] = json.loads(out)
-    assert all(answer.startswith("200 ") for answer in answers), (answers, err)
-    nodes = {answer.split("node ")[1].split()[0] for answer in answers}
-    assert nodes == {old["node"], moved["node"]}, answers
+    responses: dict[str, int] = json.loads(out)
+    assert all(response.startswith("200 ") for response in responses), (responses, err)
+    nodes = {response.split("node ")[1].split()[0] for response in responses}
+    assert nodes == {old["node"], moved["node"]}, responses
 
 
-def test_a_long_transfer_outlasts_the_drain_of_its_node(lab: CommandLine, tmp_path: Path) -> None:
+def test_long_transfer_survives_drain_of_its_node(lab: CommandLine, tmp_path: Path) -> None:
     key = "b:u:long:1"
-    old = wish(lab, key)
+    old = request_site(lab, key)
     page = "#!/bin/sh\necho; echo begun; until test -e /tmp/go; do sleep 0.1; done; echo ended"
     make = 'mkdir /tmp/www/cgi-bin; cd /tmp/www/cgi-bin; echo "$0" >slow; chmod +x slow'
     lab.ok("exec", old["job"], "--", "sh", "-c", make, page)
-    asking = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "slow", key, DOORS[1], tmp_path / "done")
+    requester = lab.start(
+        "lab", "exec", "n2", "--", sys.executable, CLIENT, "slow", key, GATEWAYS[1], tmp_path / "done"
+    )
     try:
         eventually("the answer has begun", (tmp_path / "asking").exists)
         lab.ok("drain", old["node"])
         eventually("moved", lambda: site(lab, key)["node"] not in ("", old["node"]))
         lab("exec", old["job"], "--", "sh", "-c", f"sleep {SITE_LINGER_S + 1:g}; touch /tmp/go")
-        out, err = asking.communicate(timeout=30)
+        out, err = requester.communicate(timeout=30)
         eventually("the old one ended", lambda: lab.job(old["job"])["state"] == "cancelled")
     finally:
-        stop(asking)
+        stop(requester)
         lab.ok("uncordon", old["node"])
     assert json.loads(out) == {"200 begun\nended\n": 1}, err
 
 
-def test_a_killed_agent_takes_its_sites_over_again(lab: CommandLine) -> None:
+def test_restarted_agent_resumes_control_of_its_sites(lab: CommandLine) -> None:
     key = "b:u:agent:1"
-    made = wish(lab, key)
-    door = next(door for number, door in enumerate(DOORS, start=1) if f"n{number}" != made["keeper"])
-    before = client(lab, "many", 1, "agent.br", door)
-    lab.ok("lab", "kill", made["keeper"])
-    assert client(lab, "many", 1, "agent.br", door) == before, "containers outlive agents, and doors know of them"
-    lab.ok("lab", "start", made["keeper"])
+    created = request_site(lab, key)
+    gateway = next(gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" != created["keeper"])
+    before = client(lab, "many", 1, "agent.br", gateway)
+    lab.ok("lab", "kill", created["keeper"])
+    assert client(lab, "many", 1, "agent.br", gateway) == before, "containers outlive agents, and doors know of them"
+    lab.ok("lab", "start", created["keeper"])
     eventually("known again", lambda: '"awake"' in lab("site", "show", key, "--json").out)
-    again = wish(lab, key, idle_minutes=0.02)
-    assert (again["job"], again["keeper"]) == (made["job"], made["keeper"])
+    again = request_site(lab, key, idle_minutes=0.02)
+    assert (again["job"], again["keeper"]) == (created["job"], created["keeper"])
     eventually("frozen", lambda: site(lab, key)["phase"] == "frozen")
-    assert client(lab, "many", 1, "agent.br", door) == before
+    assert client(lab, "many", 1, "agent.br", gateway) == before
     lab.ok("site", "rm", key)
     assert lab("site", "show", key).code != 0
 
 
-def test_no_request_fails_when_the_host_of_a_site_is_lost(lab: CommandLine, tmp_path: Path) -> None:
-    made = next(made for number in range(1, 20) if (made := wish(lab, f"b:u:host{number}:1"))["keeper"] != made["node"])
-    key, lost, done = made["key"], made["node"], tmp_path / "done"
+def test_no_request_fails_when_sites_host_fails(lab: CommandLine, tmp_path: Path) -> None:
+    created = next(
+        created
+        for number in range(1, 20)
+        if (created := request_site(lab, f"b:u:host{number}:1"))["keeper"] != created["node"]
+    )
+    key, lost, done = created["key"], created["node"], tmp_path / "done"
     eventually("a second copy of its image", lambda: len(lab.ok("image", "ls", "--json").json[0]["nodes"]) > 1)
-    door = next(door for number, door in enumerate(DOORS, start=1) if f"n{number}" not in (lost, made["keeper"]))
-    asking = lab.start("lab", "exec", f"n{door[8]}", "--", sys.executable, CLIENT, "loop", key, door, done)
+    gateway = next(
+        gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" not in (lost, created["keeper"])
+    )
+    requester = lab.start("lab", "exec", f"n{gateway[8]}", "--", sys.executable, CLIENT, "loop", key, gateway, done)
     try:
         eventually("the first answer", (tmp_path / "asking").exists)
         lab.ok("lab", "kill", "--host", lost)
-        eventually("up elsewhere", lambda: site_at(lab, f"n{door[8]}", key)["node"] not in ("", lost))
+        eventually("up elsewhere", lambda: site_at(lab, f"n{gateway[8]}", key)["node"] not in ("", lost))
         done.touch()
-        out, err = asking.communicate(timeout=30)
+        out, err = requester.communicate(timeout=30)
     finally:
-        stop(asking)
+        stop(requester)
         lab.ok("lab", "start", lost)
-    answers: dict[str, int] = json.loads(out)
-    assert all(answer.startswith("200 ") for answer in answers), (answers, err)
+    responses: dict[str, int] = json.loads(out)
+    assert all(response.startswith("200 ") for response in responses), (responses, err)
 
 
-def test_no_request_fails_while_a_site_becomes_something_else_and_its_keeper_is_lost(
-    lab: CommandLine, tmp_path: Path
-) -> None:
-    made = next(made for number in range(1, 20) if (made := wish(lab, f"b:u:new{number}:1"))["keeper"] != made["node"])
-    key, done = made["key"], tmp_path / "done"
-    door = next(door for number, door in enumerate(DOORS, start=1) if f"n{number}" != made["keeper"])
-    node, lost = f"n{door[8]}", ""
-    asking = lab.start("lab", "exec", node, "--", sys.executable, CLIENT, "loop", made["hosts"][0], door, done)
+def test_no_request_fails_while_site_changes_and_its_controller_fails(lab: CommandLine, tmp_path: Path) -> None:
+    created = next(
+        created
+        for number in range(1, 20)
+        if (created := request_site(lab, f"b:u:new{number}:1"))["keeper"] != created["node"]
+    )
+    key, done = created["key"], tmp_path / "done"
+    gateway = next(gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" != created["keeper"])
+    node, lost = f"n{gateway[8]}", ""
+    requester = lab.start("lab", "exec", node, "--", sys.executable, CLIENT, "loop", created["hosts"][0], gateway, done)
     try:
         eventually("the first answer", (tmp_path / "asking").exists)
-        assert wish(lab, key, application="demo;port=9090")["port"] == 8080, "the old one answers meanwhile"
+        assert request_site(lab, key, application="demo;port=9090")["port"] == 8080, "the old one answers meanwhile"
         new = eventually("the new one answers", lambda: (now := site(lab, key))["port"] == 9090 and now)
-        eventually("the old one ended", lambda: lab.job(made["job"])["state"] == "cancelled")
-        lost = made["keeper"] if new["node"] != made["keeper"] else ""
+        eventually("the old one ended", lambda: lab.job(created["job"])["state"] == "cancelled")
+        lost = created["keeper"] if new["node"] != created["keeper"] else ""
         if lost:
             lab.ok("lab", "kill", "--host", lost)
             eventually("its loss is known", lambda: lab.nodes()[lost]["state"] != "alive")
-            client(lab, "many", 50, made["hosts"][0], door, node=node)
+            client(lab, "many", 50, created["hosts"][0], gateway, node=node)
         done.touch()
-        out, err = asking.communicate(timeout=30)
+        out, err = requester.communicate(timeout=30)
     finally:
-        stop(asking)
+        stop(requester)
         if lost:
             lab.ok("lab", "start", lost)
-    answers: dict[str, int] = json.loads(out)
-    assert len(answers) == 2, (answers, err)
-    assert all(answer.startswith("200 ") for answer in answers), (answers, err)
+    responses: dict[str, int] = json.loads(out)
+    assert len(responses) == 2, (responses, err)
+    assert all(response.startswith("200 ") for response in responses), (responses, err)

@@ -29,67 +29,67 @@ def task(fofoca: CommandLine, id: int) -> dict[str, Any]:
     return task
 
 
-def becomes(fofoca: CommandLine, id: int, **wanted: object) -> dict[str, Any]:
+def wait_for_task(fofoca: CommandLine, id: int, **wanted: object) -> dict[str, Any]:
     """Wait until the task has these fields; return it."""
 
-    def has() -> dict[str, Any] | None:
+    def matching_task() -> dict[str, Any] | None:
         current = task(fofoca, id)
         return current if wanted.items() <= current.items() else None
 
-    reached: dict[str, Any] = eventually(f"job {id} is {wanted}", has, 40)
+    reached: dict[str, Any] = eventually(f"job {id} is {wanted}", matching_task, 40)
     return reached
 
 
-def test_a_service_that_gets_unhealthy_is_restarted_and_says_why(fofoca: CommandLine) -> None:
+def test_unhealthy_service_is_restarted_with_reason(fofoca: CommandLine) -> None:
     checks = ("--health-http", "8080/ok", "--health-interval", "500ms", "--health-failures", "2")
     policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "3s")
     id = fofoca.submit(*SMALL, *checks, *policy, "--", "sh", "-c", WEB)
-    becomes(fofoca, id, state="running", health="healthy", attempt=1)
+    wait_for_task(fofoca, id, state="running", health="healthy", attempt=1)
     assert "healthy" in fofoca.ok("job", id).out
     fofoca.ok("exec", id, "--", "rm", "/tmp/www/ok")
-    ended = becomes(fofoca, id, state="pending", attempt=1)
+    ended = wait_for_task(fofoca, id, state="pending", attempt=1)
     assert ended["reason"].startswith("unhealthy: GET /ok: status 404 Not Found, expected 200 to 399")
-    becomes(fofoca, id, state="running", health="healthy", attempt=2)
+    wait_for_task(fofoca, id, state="running", health="healthy", attempt=2)
     fofoca.ok("cancel", id)
 
 
-def test_a_command_inside_tells_too_and_may_only_be_reported_or_changed(fofoca: CommandLine) -> None:
+def test_command_health_check_can_be_report_only_and_updated(fofoca: CommandLine) -> None:
     checks = ("--health-command", "sh -c 'echo no file; test -e /tmp/ready'", "--health-interval", "500ms")
     id = fofoca.submit(
         *SMALL, *checks, "--health-start", "0s", "--unhealthy", "report", "--network", "none", "--", "sleep", "600"
     )
-    unhealthy = becomes(fofoca, id, state="running", health="unhealthy")
+    unhealthy = wait_for_task(fofoca, id, state="running", health="unhealthy")
     assert unhealthy["health_reason"] == "exit code 1: no file"
     (line,) = [each for each in fofoca.ok("jobs", "--json").json if each["id"] == id]
     assert line["unhealthy"] == 1
     assert "1 running, 1 unhealthy" in fofoca.ok("jobs").out
     fofoca.ok("exec", id, "--", "touch", "/tmp/ready")
-    becomes(fofoca, id, state="running", health="healthy", attempt=1)
+    wait_for_task(fofoca, id, state="running", health="healthy", attempt=1)
     other = ("--health-command", "sh -c 'exit 4'", "--health-start", "0s", "--health-failures", "1")
     fofoca.ok("update", id, *other, "--unhealthy", "report")
-    becomes(fofoca, id, state="running", health="unhealthy", health_reason="exit code 4")
+    wait_for_task(fofoca, id, state="running", health="unhealthy", health_reason="exit code 4")
     fofoca.ok("update", id, "--no-health")
-    becomes(fofoca, id, state="running", health="", attempt=1)
+    wait_for_task(fofoca, id, state="running", health="", attempt=1)
     fofoca.ok("cancel", id)
 
 
-def test_a_frozen_task_shows_also_after_its_home_and_its_node_were_killed(fofoca: CommandLine) -> None:
+def test_frozen_state_survives_kill_of_home_and_executing_agent(fofoca: CommandLine) -> None:
     id = fofoca.submit(*SMALL, "--constraint", "node=n1", "--", "sleep", "600")
-    assert becomes(fofoca, id, state="running")["node"] == fofoca.ok("job", id, "--json").json["home"] == "n1"
+    assert wait_for_task(fofoca, id, state="running")["node"] == fofoca.ok("job", id, "--json").json["home"] == "n1"
     fofoca.ok("freeze", id)
-    becomes(fofoca, id, state="running", frozen=True)
+    wait_for_task(fofoca, id, state="running", frozen=True)
     assert "frozen" in fofoca.ok("job", id).out
     assert "1 running, 1 frozen" in fofoca.ok("jobs").out
     fofoca.ok("lab", "kill", "n1")
     fofoca.ok("lab", "start", "n1")
     eventually("n1 answers for its job", lambda: fofoca("job", id).code == 0, 40)
-    becomes(fofoca, id, state="running", frozen=True)
+    wait_for_task(fofoca, id, state="running", frozen=True)
     fofoca.ok("thaw", id)
-    becomes(fofoca, id, state="running", frozen=False)
+    wait_for_task(fofoca, id, state="running", frozen=False)
     fofoca.ok("cancel", id)
 
 
-def test_a_task_is_warned_and_stopped_by_the_signals_it_asked_for(fofoca: CommandLine) -> None:
+def test_task_gets_requested_warning_and_stop_signals(fofoca: CommandLine) -> None:
     line = "trap 'echo warned' USR1; trap 'echo asked; exit 0' INT; echo ready; while :; do sleep 0.1; done"
     signals = ("--time", "60s", "--signal", "B:USR1@58", "--stop-signal", "INT")
     id = fofoca.submit(*SMALL, *signals, "--", "sh", "-c", line)
@@ -98,13 +98,13 @@ def test_a_task_is_warned_and_stopped_by_the_signals_it_asked_for(fofoca: Comman
     eventually("it is asked", lambda: fofoca.ok("logs", id).out == "ready\nwarned\nasked\n", 40)
 
 
-def test_how_a_task_ended_is_shown_in_full(fofoca: CommandLine) -> None:
+def test_task_result_is_shown_in_full(fofoca: CommandLine) -> None:
     bomb = "x=0123456789abcdef; while :; do x=$x$x; done"
     killed = fofoca.submit(*SMALL, "--init", "--", "sh", "-c", "kill -9 $$")
     hungry = fofoca.submit(*SMALL, "--attempts", "1", "--", "sh", "-c", bomb)
-    failed = becomes(fofoca, killed, state="failed", exit_code=137)
+    failed = wait_for_task(fofoca, killed, state="failed", exit_code=137)
     assert (failed["reason"], failed["result"]["signal"], failed["result"]["oom_killed"]) == ("signal 9", 9, False)
-    failed = becomes(fofoca, hungry, state="failed", exit_code=137)
+    failed = wait_for_task(fofoca, hungry, state="failed", exit_code=137)
     assert (failed["reason"], failed["result"]["oom_killed"]) == ("out of memory", True)
     assert (15 << 20) < failed["result"]["memory_peak_bytes"] <= (16 << 20)
     assert failed["result"]["cpu_ns"] > 0
@@ -132,7 +132,7 @@ def written(bursts: int) -> bytes:
     return "".join(lines).encode()
 
 
-def test_output_is_followed_through_every_node_while_it_is_rotated(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_output_is_followed_through_every_node_during_log_rotation(fofoca: CommandLine, tmp_path: Path) -> None:
     """Seven times three megabytes, of which the node keeps 16: followers that keep up miss nothing."""
     id = fofoca.submit(*SMALL, "--constraint", "node=n2", "--", "sh", "-c", WRITER)
     home = fofoca.ok("job", id, "--json").json["home"]
@@ -160,7 +160,7 @@ def _size(file: Path) -> int:
     return file.stat().st_size
 
 
-def test_output_of_the_next_attempt_is_followed_from_its_beginning(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_output_of_next_attempt_is_followed_from_start(fofoca: CommandLine, tmp_path: Path) -> None:
     line = 'echo "attempt $FOFOCA_ATTEMPT of many"; sleep 1; [ $FOFOCA_ATTEMPT = 3 ]'
     policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "500ms")
     id = fofoca.submit(*SMALL, *policy, "--", "sh", "-c", line)
@@ -169,7 +169,7 @@ def test_output_of_the_next_attempt_is_followed_from_its_beginning(fofoca: Comma
 
 
 COUNTER = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done"
-UNTIL_TOLD = "until [ -e /tmp/done ]; do sleep 0.1; done"
+UNTIL_DONE = "until [ -e /tmp/done ]; do sleep 0.1; done"
 
 
 @pytest.fixture
@@ -180,42 +180,42 @@ def freezing(fofoca: CommandLine) -> Iterator[None]:
     fofoca("settings", "remove", "preemption/default")
 
 
-def test_a_lower_tier_stands_still_for_a_higher_one_and_finishes_its_work_in_the_same_try(
+def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     fofoca: CommandLine, lab_name: str, freezing: None
 ) -> None:
-    cpu = f"{_most_of(fofoca, 'n2')}m"
+    cpu = f"{_two_thirds_cpu(fofoca, 'n2')}m"
     options = ("--cpu", cpu, "--memory", "16M", "--image", "busybox", "--constraint", "node=n2")
     low = fofoca.submit(*options, "--", "sh", "-c", COUNTER)
     eventually("it counts", lambda: "2\n" in fofoca("logs", low).out, 40)
-    high = fofoca.submit(*options, "--partition", "urgent", "--", "sh", "-c", UNTIL_TOLD)
-    becomes(fofoca, high, state="running", node="n2")
-    frozen = becomes(fofoca, low, state="running", frozen=True, attempt=1)
+    high = fofoca.submit(*options, "--partition", "urgent", "--", "sh", "-c", UNTIL_DONE)
+    wait_for_task(fofoca, high, state="running", node="n2")
+    frozen = wait_for_task(fofoca, low, state="running", frozen=True, attempt=1)
     assert frozen["reason"].startswith(f"frozen for job {high} by preemption since ")
-    assert _stands(lab_name, low)
+    assert _is_frozen(lab_name, low)
     refused = fofoca("thaw", low)
     assert refused.code == 2
     assert f"was frozen for job {high} by preemption" in refused.err
     assert "frozen for a higher tier" in fofoca("update", low, "--memory", "32M").err
     fofoca.ok("lab", "kill", "n2")
-    assert _stands(lab_name, low)
+    assert _is_frozen(lab_name, low)
     fofoca.ok("lab", "start", "n2")
     eventually("it answers", lambda: fofoca("exec", high, "--", "true").code == 0, 40)
     eventually("it is known again", lambda: "by preemption" in fofoca.ok("explain", low).out, 40)
-    assert _stands(lab_name, low)
+    assert _is_frozen(lab_name, low)
     assert "60\n" not in fofoca.ok("logs", low).out
     fofoca.ok("exec", high, "--", "touch", "/tmp/done")
-    becomes(fofoca, high, state="succeeded")
-    becomes(fofoca, low, state="succeeded", attempt=1)
+    wait_for_task(fofoca, high, state="succeeded")
+    wait_for_task(fofoca, low, state="succeeded", attempt=1)
     assert fofoca.ok("logs", low).out.split() == [str(n) for n in range(1, 61)]
 
 
-def _most_of(fofoca: CommandLine, node: str) -> int:
+def _two_thirds_cpu(fofoca: CommandLine, node: str) -> int:
     """So much CPU that two of it don't fit on a node."""
     (row,) = [each for each in fofoca.ok("nodes", "--json").json if each["name"] == node]
     return int(row["allocatable"]["cpu_milli"] * row["permitted"]["cpu"] * 2 / 3)
 
 
-def _stands(lab: str, job: int) -> bool:
+def _is_frozen(lab: str, job: int) -> bool:
     """Whether the kernel says that all processes of a job's container in this lab stand still."""
     hierarchies = [Path("/sys/fs/cgroup"), *Path("/sys/fs/cgroup").iterdir()]
     states = []

@@ -28,7 +28,7 @@ class Arrays:
         command = ("--", "sh", "-c", f"I=$FOFOCA_TASK_INDEX; {line}") if line else ()
         return self.fofoca.submit(*SMALL, *shared, "--array", f"0-{count - 1}", *words, *command)
 
-    def ended(self, job: int) -> list[dict]:
+    def wait_for_tasks(self, job: int) -> list[dict]:
         self.fofoca("wait", job)
         eventually("no range is left", lambda: not list(self.data.glob("n*/ranges/*")))
         return self.fofoca.job(job)["tasks"]
@@ -54,19 +54,19 @@ def arrays(fofoca: CommandLine, request: pytest.FixtureRequest) -> Iterator[Arra
     fofoca.ok("lab", "down")
 
 
-def test_a_task_of_a_range_sees_what_it_would_alone_and_has_its_own_output_and_end(arrays: Arrays) -> None:
+def test_range_task_has_same_environment_and_its_own_output_and_exit_code(arrays: Arrays) -> None:
     line = """echo $I; env | grep -v -e JOB_ID -e NODE -e HOSTNAME | sort; id; pwd; umask; ls /proc/self/fd; cat
         grep -E 'Sig(Blk|Ign)' /proc/self/status; echo error $I >&2; sleep 100 & exit $((I == 7 ? 3 : 0))"""
     alone, ranged = (arrays.submit(count, "--env", "A=b c", line=line) for count in (8, 60))
-    arrays.ended(alone)
-    tasks = arrays.ended(ranged)
+    arrays.wait_for_tasks(alone)
+    tasks = arrays.wait_for_tasks(ranged)
     assert [(task["attempt"], task["exit_code"]) for task in tasks] == [(1, 3 * (index == 7)) for index in range(60)]
     assert arrays.output(ranged, 1) == arrays.output(alone, 1)
     assert arrays.output(ranged, 59).startswith("59\n")
     assert "error 7" in arrays.fofoca.ok("explain", ranged).out
 
 
-def test_a_task_that_lasts_is_a_task_like_any_other_and_holds_up_no_others(arrays: Arrays) -> None:
+def test_long_running_range_task_becomes_regular_task_and_blocks_no_others(arrays: Arrays) -> None:
     job = arrays.submit(60, line="[ $I != 1 ] || { trap 'echo told; exit 4' TERM; echo here; sleep 600 & wait; }")
     eventually("all others are done", lambda: arrays.fofoca.job(job)["counts"].get("succeeded") == 59)
     assert arrays.workers(job), "it began in a range"
@@ -85,30 +85,30 @@ def test_a_task_that_lasts_is_a_task_like_any_other_and_holds_up_no_others(array
     there = ("--constraint", f"node={arrays.fofoca.task(job, 1)['node']}", "--cpu", "100m", "--memory", "32M")
     image = ("--image", "busybox") if arrays.runtime == "lxc" else ()
     following = arrays.fofoca.submit(*there, *image, "--array", "0-11", "--", "sleep", "1")
-    assert {(task["state"], task["attempt"]) for task in arrays.ended(following)} == {("succeeded", 1)}
+    assert {(task["state"], task["attempt"]) for task in arrays.wait_for_tasks(following)} == {("succeeded", 1)}
 
 
-def test_time_limits_and_broken_containers_end_one_task_alone(arrays: Arrays) -> None:
+def test_time_limit_or_broken_container_affects_only_one_task(arrays: Arrays) -> None:
     breaks = "kill -9 -1" if arrays.runtime == "lxc" else "kill -9 $$"
     job = arrays.submit(60, "--time", "2s", line=f"[ $I != 0 ] || sleep 60; [ $I != 1 ] || {{ {breaks}; sleep 60; }}")
-    late, killed, *others = arrays.ended(job)
+    late, killed, *others = arrays.wait_for_tasks(job)
     assert (late["reason"], killed["reason"]) == ("time limit", "signal 9")
     assert {(task["state"], task["attempt"]) for task in others} == {("succeeded", 1)}
 
 
-def test_a_command_that_is_not_there_is_told_of_each_as_it_is_of_one(arrays: Arrays) -> None:
+def test_missing_command_is_reported_for_each_range_task(arrays: Arrays) -> None:
     alone, ranged = (arrays.submit(count, "--attempts", 1, "--", "nothing") for count in (1, 50))
-    (one,) = arrays.ended(alone)
-    assert {(task["state"], task["reason"]) for task in arrays.ended(ranged)} == {("failed", one["reason"])}
+    (one,) = arrays.wait_for_tasks(alone)
+    assert {(task["state"], task["reason"]) for task in arrays.wait_for_tasks(ranged)} == {("failed", one["reason"])}
 
 
-def test_workers_and_agents_that_are_killed_lose_no_task_and_have_only_their_own_run_again(arrays: Arrays) -> None:
+def test_killed_workers_and_agents_lose_no_task_and_rerun_only_their_own(arrays: Arrays) -> None:
     job = arrays.submit(100, "--constraint", "node=n2", line="echo $FOFOCA_ATTEMPT; sleep 0.1")
     os.kill(max(eventually("they are at work", lambda: arrays.workers(job))), signal.SIGKILL)
     eventually("others are", lambda: arrays.workers(job))
     arrays.fofoca.ok("lab", "kill", "n2")
     arrays.fofoca.ok("lab", "start", "n2")
-    tasks = arrays.ended(job)
+    tasks = arrays.wait_for_tasks(job)
     assert Counter(task["state"] for task in tasks) == {"succeeded": 100}
     first = [task for task in tasks if task["attempt"] == 1]
     assert all(list(arrays.data.glob(f"n2/output/{job}.{task['index']}.1/stdout")) for task in first)

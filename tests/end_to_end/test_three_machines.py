@@ -16,12 +16,12 @@ import pytest
 
 from tests.end_to_end.booted_copy import DATA, SYSTEMD, BootedCopy
 from tests.end_to_end.command_line import eventually
-from tests.end_to_end.transcript import follow
+from tests.end_to_end.transcript import run_transcript
 from tests.upgrade import released
 
 NEEDED = ("dpkg-deb", "lxc-start", "busybox", "etcd")
 JOBS = 40
-MANY_S = 400.0
+BULK_TIMEOUT_S = 400.0
 PAGES_ADDRESS = "192.168.1.11"
 Result = TypeVar("Result")
 pytestmark = [
@@ -41,20 +41,20 @@ def machines(tmp_path: Path) -> Iterator[list[BootedCopy]]:
     shared.mkdir()
     subprocess.run([released.REPOSITORY / "tools" / "make-deb", shared], capture_output=True, check=True)
     subprocess.run(["ip", "link", "add", bridge, "type", "bridge"], check=True)
-    there: list[BootedCopy] = []
+    copies: list[BootedCopy] = []
     try:
         subprocess.run(["ip", "link", "set", bridge, "up"], check=True)
         for number in (1, 2, 3):
-            folder = tmp_path / f"n{number}"
-            folder.mkdir()
-            there.append(BootedCopy(folder, f"n{number}", shared, bridge, DATA))
-        for number, machine in enumerate(there, start=1):
+            directory = tmp_path / f"n{number}"
+            directory.mkdir()
+            copies.append(BootedCopy(directory, f"n{number}", shared, bridge, DATA))
+        for number, machine in enumerate(copies, start=1):
             machine.boot()
             machine.ok(f"ip address add {address(number)}/24 dev eth0 && ip link set eth0 up")
-        yield there
+        yield copies
     finally:
-        for machine in there:
-            machine.end()
+        for machine in copies:
+            machine.kill()
         subprocess.run(["ip", "link", "delete", bridge], check=False)
 
 
@@ -67,17 +67,17 @@ def options(number: int) -> str:
     return f"--name n{number} --address {address(number)}"
 
 
-def mend(machine: BootedCopy) -> set[str]:
+def fix_errors(machine: BootedCopy) -> set[str]:
     """Type the lines that `fofoca node check` names for its errors, until there are none; return the errors' names."""
-    mended: set[str] = set()
+    fixed: set[str] = set()
     while errors := [
         each for each in json.loads(machine("fofoca node check --json").text) if each["severity"] == "error"
     ]:
         for each in errors:
-            assert each["name"] not in mended, each
+            assert each["name"] not in fixed, each
             machine.ok(each["fix"])
-            mended.add(each["name"])
-    return mended
+            fixed.add(each["name"])
+    return fixed
 
 
 class Operator:
@@ -93,43 +93,43 @@ class Operator:
             return self._on_all(f"cd /mnt && {line} --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io")
         if line == "fofoca node check":
             # They are containers that allow none inside, which only a trial shows.
-            assert all("a container, tried" in names for names in self._at_once(mend))
+            assert all("a container, tried" in names for names in self._in_parallel(fix_errors))
             return self._on_all(line)
         if line.startswith("fofoca cluster create"):
-            said = first.ok(f"{line} {options(1)}")
-            self._join = re.search("fofoca cluster join .*", said)[0]
-            return said
+            output = first.ok(f"{line} {options(1)}")
+            self._join = re.search("fofoca cluster join .*", output)[0]
+            return output
         if line.startswith("fofoca cluster join"):
             assert "survive" not in second.ok(f"{self._join} {options(2)}")
             return third.ok(f"{self._join} {options(3)}")
         return first.ok(line.replace(PAGES_ADDRESS, address(1)))
 
     def _on_all(self, line: str) -> str:
-        return "".join(self._at_once(lambda machine: machine.ok(line)))
+        return "".join(self._in_parallel(lambda machine: machine.ok(line)))
 
-    def _at_once(self, work: Callable[[BootedCopy], Result]) -> list[Result]:
+    def _in_parallel(self, work: Callable[[BootedCopy], Result]) -> list[Result]:
         with ThreadPoolExecutor() as threads:
             return list(threads.map(work, self._machines))
 
 
-def test_nobody_types_anything_for_jobs_to_survive_their_home(machines: list[BootedCopy], tmp_path: Path) -> None:
+def test_jobs_survive_loss_of_home_without_operator_action(machines: list[BootedCopy], tmp_path: Path) -> None:
     first, _, third = machines
     operator = Operator(machines)
-    assert follow("docs/running.md", operator, lambda name, text: None) == 14
+    assert run_transcript("docs/running.md", operator, lambda name, text: None) == 14
     assert "no containers" not in first.ok("fofoca nodes")
     submit = "fofoca submit --name sleep --image busybox --cpu 50m --memory 8M -- sleep 1"
     ids = {int(line) for line in third.ok(f"for n in $(seq {JOBS}); do {submit}; done").split()}
     assert len(ids) == JOBS
-    third.end()
-    for folder in ("delta", "data"):
-        shutil.rmtree(tmp_path / "n3" / folder)
+    third.kill()
+    for directory in ("delta", "data"):
+        shutil.rmtree(tmp_path / "n3" / directory)
 
     def states() -> dict[int, str]:
         jobs = json.loads(first.ok("fofoca jobs --name sleep --json 2>/dev/null"))
         return {job["id"]: job["state"] for job in jobs}
 
-    eventually("another stands in", lambda: "stands in" in first.ok("fofoca nodes"), MANY_S)
-    eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, MANY_S)
+    eventually("another stands in", lambda: "stands in" in first.ok("fofoca nodes"), BULK_TIMEOUT_S)
+    eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states().keys() == ids
-    eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), MANY_S)
-    assert follow("docs/troubleshooting.md", operator, lambda name, text: None) == 6
+    eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), BULK_TIMEOUT_S)
+    assert run_transcript("docs/troubleshooting.md", operator, lambda name, text: None) == 6

@@ -24,9 +24,9 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     status: dict[str, Any] = fofoca.ok("lab", "status", "--json").json
     if status["runtime"] != "lxc":
         pytest.skip("plain processes have no limits")
-    with tempfile.TemporaryDirectory() as folder:
-        build_busybox_rootfs(Path(folder) / "rootfs")
-        fofoca.ok("image", "import", "busybox", Path(folder) / "rootfs")
+    with tempfile.TemporaryDirectory() as directory:
+        build_busybox_rootfs(Path(directory) / "rootfs")
+        fofoca.ok("image", "import", "busybox", Path(directory) / "rootfs")
     yield status
     for node in status["nodes"]:
         print(f"--- {node['name']}", *fofoca("lab", "log", node["name"], "--lines", 30).out.splitlines(), sep="\n")
@@ -38,42 +38,46 @@ def running(fofoca: CommandLine, *options: str) -> int:
     return job
 
 
-def shown(fofoca: CommandLine, job: int, *names: str, index: int = 0) -> str:
+def read_limit(fofoca: CommandLine, job: int, *names: str, index: int = 0) -> str:
     """What a task reads of its limits, of whichever file this version has."""
     task = f"fofoca-lab-{fofoca.lab}/{fofoca.task(job, index)['node']}/{job}.{index}.1/payload/lxc"
-    places = (GROUPS / name.partition(".")[0] for name in names)
-    files = [place / task / name for place, name in zip(places, names, strict=True) if (place / task / name).exists()]
+    hierarchies = (GROUPS / name.partition(".")[0] for name in names)
+    files = [
+        hierarchy / task / name
+        for hierarchy, name in zip(hierarchies, names, strict=True)
+        if (hierarchy / task / name).exists()
+    ]
     files += [GROUPS / task / name for name in names if (GROUPS / task / name).exists()]
     return files[0].read_text().strip() if files else ""
 
 
 def memory(fofoca: CommandLine, job: int, index: int = 0) -> str:
-    return shown(fofoca, job, "memory.limit_in_bytes", "memory.max", index=index)
+    return read_limit(fofoca, job, "memory.limit_in_bytes", "memory.max", index=index)
 
 
-def test_a_job_is_changed_while_it_runs_through_any_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
+def test_running_job_is_updated_through_any_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     job = running(fofoca)
     assert memory(fofoca, job) == str(32 << 20)
     for pids, node in enumerate(lab["nodes"], 40):
         changed = fofoca.ok("update", "--node-api", node["api"], job, "--memory", f"{pids}M", "--pids", pids)
         assert changed.out == f"{job}: changed, 1 running task\n"
         assert memory(fofoca, job) == str(pids << 20)
-        assert shown(fofoca, job, "pids.max") == str(pids)
+        assert read_limit(fofoca, job, "pids.max") == str(pids)
     fofoca.ok("cancel", job)
 
 
-def test_what_no_node_has_room_for_is_refused_by_name_and_nothing_changes(fofoca: CommandLine) -> None:
+def test_update_beyond_node_capacity_is_refused_and_changes_nothing(fofoca: CommandLine) -> None:
     job = running(fofoca)
     refused = fofoca("update", job, "--memory", "9000G", "--pids", "7")
     assert refused.code != 0
     assert "memory" in refused.err
     assert "keeps its limits" in refused.err
     assert memory(fofoca, job) == str(32 << 20)
-    assert shown(fofoca, job, "pids.max") != "7"
+    assert read_limit(fofoca, job, "pids.max") != "7"
     fofoca.ok("cancel", job)
 
 
-def test_one_task_of_an_array_can_be_changed_alone(fofoca: CommandLine) -> None:
+def test_single_array_task_can_be_updated(fofoca: CommandLine) -> None:
     job = running(fofoca, "--array", "0-1")
     eventually("it runs", lambda: fofoca.task(job, 1)["state"] == "running")
     fofoca.ok("update", f"{job}.0", "--limit-memory", "64M")
@@ -82,24 +86,24 @@ def test_one_task_of_an_array_can_be_changed_alone(fofoca: CommandLine) -> None:
     fofoca.ok("cancel", job)
 
 
-def test_limits_are_what_was_asked_for(fofoca: CommandLine) -> None:
+def test_rlimits_match_request(fofoca: CommandLine) -> None:
     line = "ulimit -n; ulimit -Hn; ulimit -c"
     job = fofoca.submit(*SMALL, "--rlimit", "nofile=100:200", "--", "sh", "-c", line)
     fofoca.ok("wait", job)
     assert fofoca.ok("logs", job).out.split() == ["100", "200", "0"]
 
 
-def test_what_these_nodes_can_not_do_waits_and_is_explained(fofoca: CommandLine) -> None:
+def test_job_with_unsupported_limits_stays_pending_with_reason(fofoca: CommandLine) -> None:
     job = fofoca.submit(*SMALL, "--device", "nosuch", "--rlimit", "nofile=100000000", "--", "true")
-    said = fofoca.ok("explain", job).out
-    assert "no device nosuch" in said
+    explanation = fofoca.ok("explain", job).out
+    assert "no device nosuch" in explanation
     fofoca.ok("cancel", job)
     other = fofoca.submit(*SMALL, "--swap", "1G", "--", "true")
     assert "maximum of swap" in fofoca.ok("explain", other).out
     fofoca.ok("cancel", other)
 
 
-def test_mistakes_are_one_line(fofoca: CommandLine) -> None:
+def test_user_errors_print_one_line(fofoca: CommandLine) -> None:
     for words in (
         ("update", "x", "--memory", "1M"),
         ("update", "12001"),

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 
-pytestmark = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
 COMPOSE = """
 name: {project}
@@ -41,20 +41,20 @@ def user(lab: CommandLine, name: str) -> CommandLine:
     return CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name, "--role", "user").out.strip()})
 
 
-def on_volume(who: CommandLine, volume: str, line: str) -> str:
+def run_with_volume(cli: CommandLine, volume: str, line: str) -> str:
     secret = ("--secret", "word=$HOME")  # sealed before a node is looked for
-    return who.ok("run", "--image", "busybox", "--volume", f"{volume}:/data", *secret, "--", "sh", "-c", line).out
+    return cli.ok("run", "--image", "busybox", "--volume", f"{volume}:/data", *secret, "--", "sh", "-c", line).out
 
 
-def volumes(who: CommandLine) -> dict[str, str]:
-    return {each["name"]: each["node"] for each in who.ok("volume", "ls", "--json").json}
+def volumes(cli: CommandLine) -> dict[str, str]:
+    return {each["name"]: each["node"] for each in cli.ok("volume", "ls", "--json").json}
 
 
-def test_what_names_a_volume_finds_what_was_written_and_nobody_else_does(lab: CommandLine) -> None:
+def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -> None:
     ana, bo = user(lab, "ana"), user(lab, "bo")
-    on_volume(ana, "data", "echo ana >/data/x")
-    assert on_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
-    assert on_volume(bo, "data", "ls /data") == ""
+    run_with_volume(ana, "data", "echo ana >/data/x")
+    assert run_with_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
+    assert run_with_volume(bo, "data", "ls /data") == ""
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], ["data"])
     assert "only operators may act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
     assert bo.ok("volume", "ls", "--owner", "ana", "--json").json == []
@@ -62,9 +62,9 @@ def test_what_names_a_volume_finds_what_was_written_and_nobody_else_does(lab: Co
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], [])
 
 
-def test_a_volume_moves_as_a_tar_and_is_not_deleted_while_it_is_used(lab: CommandLine) -> None:
+def test_volume_is_exported_as_tar_and_not_deleted_while_in_use(lab: CommandLine) -> None:
     cleo = user(lab, "cleo")
-    on_volume(cleo, "moving", "mkdir /data/d; echo kept >/data/d/x")
+    run_with_volume(cleo, "moving", "mkdir /data/d; echo kept >/data/d/x")
     job = cleo.submit("--image", "busybox", "--volume", "moving:/data", "--", "sleep", 300)
     eventually("it runs", lambda: cleo.job(job)["state"] == "running")
     refused = cleo("volume", "rm", "moving")
@@ -78,10 +78,10 @@ def test_a_volume_moves_as_a_tar_and_is_not_deleted_while_it_is_used(lab: Comman
         assert "./d/x" in tar.getnames()
     eventually("deleted", lambda: cleo("volume", "rm", "moving").code == 0)
     subprocess.run([*command[:2], "import", "moving"], env=cleo.full_environment(), input=written, check=True)
-    assert on_volume(cleo, "moving", "cat /data/d/x") == "kept\n"
+    assert run_with_volume(cleo, "moving", "cat /data/d/x") == "kept\n"
 
 
-def test_compose_projects_have_volumes_of_their_own(lab: CommandLine, tmp_path: Path) -> None:
+def test_compose_projects_have_separate_volumes(lab: CommandLine, tmp_path: Path) -> None:
     for project in ("one", "two"):
         (tmp_path / "compose.yaml").write_text(COMPOSE.format(project=project))
         assert "warning" not in lab.ok("service", "deploy", "--file", tmp_path / "compose.yaml").err
@@ -91,22 +91,22 @@ def test_compose_projects_have_volumes_of_their_own(lab: CommandLine, tmp_path: 
         lab.ok("service", "rm", f"{project}-db")
 
 
-def test_a_job_waits_for_the_node_that_has_its_volume(lab: CommandLine) -> None:
-    on_volume(lab, "far", "echo here >/data/x")
+def test_job_waits_for_node_that_has_its_volume(lab: CommandLine) -> None:
+    run_with_volume(lab, "far", "echo here >/data/x")
     node = volumes(lab)["far"]
     lab.ok("lab", "kill", node, "--host")
     other = next(name for name in ("n1", "n2", "n3") if name != node)
     eventually("it is known to be gone", lambda: lab.nodes()[node]["state"] == "failed", 60)
     there = ("lab", "exec", other, "--", "fofoca")
     job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
-    why = lab.ok(*there, "explain", job).out
-    assert f"its volume far lies on {node}" in why
+    explanation = lab.ok(*there, "explain", job).out
+    assert f"its volume far lies on {node}" in explanation
     lab.ok("lab", "start", node)
     eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
     assert lab.ok("logs", job).out == "here\n"
 
 
-def test_a_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
+def test_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
     line = "echo began >>/data/x; exec sleep 1000"
     lab.ok("service", "deploy", "keeper", "--image", "busybox", "--volume", "moved:/data", "--", "sh", "-c", line)
     other = next(name for name in ("n1", "n2", "n3") if name != volumes(lab)["moved"])
@@ -159,7 +159,7 @@ def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(
     assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
 
 
-def test_of_a_volume_that_both_halves_of_a_cut_cluster_made_no_file_is_lost(lab: CommandLine) -> None:
+def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLine) -> None:
     def at(node: str, *words: object) -> str:
         return lab.ok("lab", "exec", node, "--", "fofoca", *words).out
 
@@ -182,9 +182,9 @@ def test_of_a_volume_that_both_halves_of_a_cut_cluster_made_no_file_is_lost(lab:
     eventually("it is told", lambda: "the files on n1 are the volume twice-on-n1 now" in lab.ok("events").out)
     assert f"used by {job}.0" in lab("volume", "rm", "twice-on-n1").err
     lab.ok("cancel", job)
-    assert on_volume(lab, "twice", "cat /data/x") == "second\n"
+    assert run_with_volume(lab, "twice", "cat /data/x") == "second\n"
     lab.ok("volume", "rm", "twice")
-    assert on_volume(lab, "twice-on-n1", "cat /data/x") == "first\n"
+    assert run_with_volume(lab, "twice-on-n1", "cat /data/x") == "first\n"
 
 
 def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLine) -> None:
@@ -210,7 +210,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     lab.ok("service", "rm", "db")
 
 
-def test_settings_give_room_by_node_and_account_where_the_configuration_gives_none(lab: CommandLine) -> None:
+def test_settings_grant_volume_quota_by_node_and_account(lab: CommandLine) -> None:
     configuration = Path(f"/run/fofoca-lab-{lab.lab}/n3.toml")
     configuration.write_text(re.sub(r"own_volumes_bytes = \d+", "", configuration.read_text()))
     lab.ok("lab", "kill", "n3")

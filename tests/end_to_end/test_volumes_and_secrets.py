@@ -63,7 +63,7 @@ def run(fofoca: CommandLine, *words: object, stdin: str = "") -> tuple[dict[str,
     return fofoca.task(job_id), fofoca.ok("logs", job_id).out
 
 
-def test_a_home_directory_keeps_what_jobs_write(fofoca: CommandLine, homes: Path) -> None:
+def test_home_volume_persists_files_across_jobs(fofoca: CommandLine, homes: Path) -> None:
     volume = ("--volume", "homes:site/pages:/home/site")
     task, out = run(fofoca, *volume, "--", "sh", "-c", "echo hello > /home/site/page; ls -ln /home/site")
     assert task["state"] == "succeeded", (task, out)
@@ -74,7 +74,7 @@ def test_a_home_directory_keeps_what_jobs_write(fofoca: CommandLine, homes: Path
     assert task["state"] == "failed"
 
 
-def test_a_secret_reaches_its_container_and_no_disk_ledger_log_or_answer(fofoca: CommandLine, lab: Any) -> None:
+def test_secret_reaches_container_but_no_disk_ledger_log_or_response(fofoca: CommandLine, lab: Any) -> None:
     line = "test $(wc -c < /run/secrets/key) = 32 && sleep 5"
     job_id = int(fofoca.ok("submit", *SMALL, "--secret", "key=-", "--", "sh", "-c", line, stdin=SECRET).out)
     eventually("it runs", lambda: fofoca.task(job_id)["state"] == "running")
@@ -87,7 +87,7 @@ def test_a_secret_reaches_its_container_and_no_disk_ledger_log_or_answer(fofoca:
     assert held == "", "gone with the container"
 
 
-def test_what_the_operator_allows_is_granted(fofoca: CommandLine) -> None:
+def test_allowed_seccomp_profile_and_capability_are_granted(fofoca: CommandLine) -> None:
     task, out = run(fofoca, "--seccomp", "nomkdir", "--cap-drop", "all", "--cap-add", "net_raw", "--", "sh", "-c",
                     "grep CapBnd /proc/self/status; mkdir /x")  # fmt: skip
     assert task["state"] == "failed"
@@ -103,14 +103,16 @@ def test_what_the_operator_allows_is_granted(fofoca: CommandLine) -> None:
         (("--cap-add", "sys_admin"), "does not allow the capability sys_admin"),
     ],
 )
-def test_what_no_node_allows_waits_with_its_reason(fofoca: CommandLine, words: tuple[str, ...], why: str) -> None:
+def test_job_that_no_node_allows_stays_pending_with_reason(
+    fofoca: CommandLine, words: tuple[str, ...], why: str
+) -> None:
     job_id = fofoca.submit(*SMALL, *words, "--", "true")
     eventually("the reason is told", lambda: why in fofoca.ok("explain", job_id).out)
     fofoca.ok("cancel", job_id)
 
 
-def test_a_mistake_in_a_wish_is_said_in_one_line(fofoca: CommandLine) -> None:
-    for words, why in (
+def test_invalid_option_is_reported_in_one_line(fofoca: CommandLine) -> None:
+    for words, reason in (
         (("--volume", "homes:../x:/home"), "--volume: "),
         (("--tmpfs", "/proc:1M"), "--tmpfs: "),
         (("--scratch", "1M"), "--scratch: "),
@@ -119,6 +121,6 @@ def test_a_mistake_in_a_wish_is_said_in_one_line(fofoca: CommandLine) -> None:
     ):
         refused = fofoca("submit", *SMALL, *words, "--", "true")
         assert refused.code != 0
-        assert why in refused.err
+        assert reason in refused.err
         assert refused.err.count("\n") == 1
         assert "hunter2" not in refused.err

@@ -15,27 +15,27 @@ ROOT = Path(__file__).parents[2]
 ID_DIGITS_MIN = 4
 
 
-def follow(page: str, run: Callable[[str], str], write: Callable[[str, str], object]) -> int:
+def run_transcript(page: str, run: Callable[[str], str], write: Callable[[str, str], object]) -> int:
     """Type a page's commands; `run` returns what one prints, `write` makes a file. Return how many there were."""
     ids: dict[str, str] = {}
-    made: set[str] = set()
+    created: set[str] = set()
     steps = list(_steps(page))
     for command, expected in steps:
         name = command.removeprefix("cat ")
-        if name != command and name.endswith(".sh") and name not in made:
-            made.add(name)
+        if name != command and name.endswith(".sh") and name not in created:
+            created.add(name)
             write(name, "\n".join(expected) + "\n")
             continue
         typed = "".join(ids.get(word, word) for word in re.split(r"(\d+)", command))
-        said = run(typed)
-        seen = re.search("".join(f"^{_pattern(line)}[ \t]*\n(?:.*\n)*?" for line in expected), said, re.MULTILINE)
-        assert seen, f"{page}: {typed}\n{said}\nis not what stands there:\n" + "\n".join(expected)
+        output = run(typed)
+        seen = re.search("".join(f"^{_pattern(line)}[ \t]*\n(?:.*\n)*?" for line in expected), output, re.MULTILINE)
+        assert seen, f"{page}: {typed}\n{output}\nis not what stands there:\n" + "\n".join(expected)
         numbers = zip(re.findall(r"\d+", "\n".join(expected)), seen.groups(), strict=True)
         ids |= {written: given for written, given in numbers if len(written) >= ID_DIGITS_MIN}
     return len(steps)
 
 
-def lines_of(page: str, section: str) -> list[str]:
+def commands_of(page: str, section: str) -> list[str]:
     """Return the lines that a section without transcripts has a newcomer type."""
     text = (ROOT / page).read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
     lines = "\n".join(line.removeprefix("    ") for line in text.splitlines() if line.startswith("    "))

@@ -14,11 +14,11 @@ from node.base.config.host import HostSection
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.accounts import Accounts
 from node.base.host.devices.cores import CorePool
-from node.base.host.devices.device_instances import InstancePool, read_instances
+from node.base.host.devices.device_instances import DevicePool, read_instances
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.host.user_ranges import UserRanges
 from node.base.security.job_secrets import JobSecrets
-from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.resources.grants import Grants
@@ -32,7 +32,7 @@ from node.containers.images.exchange import ImageExchange
 from node.containers.images.names import ImageNames
 from node.containers.images.store import ImageStore
 from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
-from node.containers.network.pools import Range
+from node.containers.network.pools import AddressRange
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.condition import Condition
 from scheduler.model.events import ContainerCondition, ContainerEnded, ContainerStarted, Event
@@ -41,7 +41,7 @@ from tests.node.base.host.folders import import_folder
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 from tests.node.shell import SPEC, Wire
 
-MINE = AllocationId(1001, 0, 1)
+ALLOCATION_ID = AllocationId(1001, 0, 1)
 DEVICES = read_instances({"gpu": "nvidia.com/gpu=0 /dev/zero /dev/full"}, {}, find=False)
 
 
@@ -52,14 +52,14 @@ async def no_script(home: str, job: int) -> str:
 class Disk:
     """What outlives an agent: containers, images, addresses, outputs. `agent` gives the next agent's hands."""
 
-    def __init__(self, folder: Path, store: ImageStore, digest: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, store: ImageStore, digest: str) -> None:
+        self.directory = directory
         self.store = store
         self.digest = digest
         self.containers = FakeHost(start_delay_s=1.0)
         self.events: list[Event] = []
 
-    def agent(
+    def create_runner(
         self,
         nursery: trio.Nursery,
         runtime: Callable[[FakeHost], Runtime] = FakeRuntime,
@@ -68,38 +68,38 @@ class Disk:
     ) -> AllocationRunner:
         peers = Wire().join("n1")
         handle = self.runtime = runtime(self.containers)
-        self.cores = CorePool(self.folder / "cores", {0: range(4), 1: range(4, 8)}, 7)
+        self.cores = CorePool(self.directory / "cores", {0: range(4), 1: range(4, 8)}, 7)
         host = RunnerServices(
             node="n1",
             runtime=handle,
-            images=exchange(self.store, ImageNames(self.folder / "names"), peers, list),
-            ranges=UserRanges(self.folder / "user_ranges.json", 100_000, 10),
+            images=exchange(self.store, ImageNames(self.directory / "names"), peers, list),
+            ranges=UserRanges(self.directory / "user_ranges.json", 100_000, 10),
             network=self.network(),
-            output=OutputStore(self.folder / "output", 100, 1 << 20),
-            grants=Grants(Allowances(), JobSecrets(None), SecretFiles(self.folder / "secrets")),
+            output=OutputStore(self.directory / "output", 100, 1 << 20),
+            grants=Grants(Allowances(), JobSecrets(None), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
-            devices=DeviceGrants(InstancePool(self.folder / "devices", DEVICES), handle.features),
+            devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),
             settings=settings or RuntimeSettings(),
-            offered=Offered(4000, 1 << 30),
+            offered=OfferedResources(4000, 1 << 30),
             host=HostGrants("n1", HostSection(), Accounts(), no_script),
         )
         return AllocationRunner(host, self.events.append, nursery)
 
     def network(self) -> ContainerNetwork:
-        networks = {DEFAULT_NETWORK: ("br0", Range.parse("10.9.9.0/29"))}
+        networks = {DEFAULT_NETWORK: ("br0", AddressRange.parse("10.9.9.0/29"))}
         settings = NetworkSettings(networks, "fofoca", range(1024, 32768), range(20000, 30000))
-        return ContainerNetwork(settings, self.folder / "network", NoTables())
+        return ContainerNetwork(settings, self.directory / "network", FakeNftables())
 
-    def allocation(self, *argv: str, id: AllocationId = MINE, image: bool = True) -> Allocation:
+    def allocation(self, *argv: str, id: AllocationId = ALLOCATION_ID, image: bool = True) -> Allocation:
         spec = msgspec.structs.replace(SPEC, argv=argv, image_digest=self.digest if image else "")
         return Allocation(id, "n1", "ann", spec)
 
-    def ended(self, id: AllocationId = MINE) -> ContainerEnded:
+    def ended(self, id: AllocationId = ALLOCATION_ID) -> ContainerEnded:
         (event,) = [event for event in self.events if isinstance(event, ContainerEnded) and event.id == id]
         return event
 
     @property
-    def told(self) -> list[Condition]:
+    def conditions(self) -> list[Condition]:
         return [event.condition for event in self.events if isinstance(event, ContainerCondition)]
 
     @property
@@ -108,17 +108,17 @@ class Disk:
 
     @property
     def addresses(self) -> int:
-        return len(list((self.folder / "network").glob("*.json")))
+        return len(list((self.directory / "network").glob("*.json")))
 
 
-class NoTables:
+class FakeNftables:
     """Takes rules for a kernel that is not there."""
 
     def run(self, text: str) -> None:
         assert text
 
 
-async def no_thread(work: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
+async def run_inline(work: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
     """Stand in for a thread, for which virtual time would not wait."""
     await trio.lowlevel.checkpoint()
     return work(*arguments)
@@ -131,5 +131,5 @@ async def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     (source / "bin" / "sh").write_text("a shell")
     store = await ImageStore.open(tmp_path / "images")
     image = await import_folder(store, "busybox", source)
-    monkeypatch.setattr(trio.to_thread, "run_sync", no_thread)
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
     return Disk(tmp_path, store, image.digest)

@@ -93,9 +93,9 @@ class Node:
         return [action for action in self.done if isinstance(action, kind)]
 
     async def submit(self, spec: JobSpec = SPEC) -> int:
-        answer = await self.effects.ask(SubmitJob("ann", spec, 0.0))
-        assert isinstance(answer, int)
-        return answer
+        response = await self.effects.request(SubmitJob("ann", spec, 0.0))
+        assert isinstance(response, int)
+        return response
 
 
 @asynccontextmanager

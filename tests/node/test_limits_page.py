@@ -33,7 +33,7 @@ NUMBERS = {
     "published ports; further networks": [networking.PORTS_MAX, networking.NETWORKS_MAX],
     "jobs that one waits for": [queueing.DEPENDENCIES_MAX],
     "rules on neighbours, of each kind": [placement.RULES_MAX],
-    "a user's own volumes": [registry.OWNERS_MAX],
+    "a user's own volumes": [registry.VOLUMES_PER_OWNER_MAX],
     "an upload of an image": [CONFIG.api.image_bytes_max >> 30],
     "output that is kept, of a stream": [CONFIG.runtime.log_bytes_max >> 20],
     "ended jobs that a home remembers; their tasks": [CONFIG.scheduler.history_jobs_max, retention.ENDED_TASKS_MAX],
@@ -58,8 +58,10 @@ NUMBERS = {
 }
 
 
-def test_the_numbers_are_those_of_the_code() -> None:
+def test_documented_limits_match_code() -> None:
     page = (Path(__file__).parents[2] / "docs/limits.md").read_text()
     rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|", page, re.MULTILINE))
-    told = {name: [int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", rows[name])] for name in NUMBERS}
-    assert told == NUMBERS
+    documented = {
+        name: [int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", rows[name])] for name in NUMBERS
+    }
+    assert documented == NUMBERS

@@ -12,7 +12,9 @@ from scheduler.settings.shared import Shared
 from scheduler.settings.store import ClusterSettings
 
 
-def shared_by(config: SchedulerConfig, timers: Timers | None = None, settings: ClusterSettings | None = None) -> Shared:
+def make_shared(
+    config: SchedulerConfig, timers: Timers | None = None, settings: ClusterSettings | None = None
+) -> Shared:
     """What the parts of a node n1 share, that has met nobody."""
     view = ClusterView("n1", 1, POLICIES[config.policy], config.near_equal_permille)
     rules = JobPolicy(config, settings or ClusterSettings(), WallClock())

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from scheduler.model.errors import NotPossible
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import SubmitJob, SuspensionsChanged
 from scheduler.model.job import ArrayRange, JobKind, State
-from tests.scheduler.schedules.test_schedules import Scheduled
-from tests.scheduler.services.test_services import Served, running
+from tests.scheduler.schedules.test_schedules import ScheduleCluster
+from tests.scheduler.services.test_services import ServiceCluster, running
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 
@@ -20,21 +20,21 @@ def set_suspended(cluster: Cluster, *users: str) -> None:
 
 
 def test_schedule_pauses_and_does_not_catch_up() -> None:
-    cluster = Scheduled()
+    cluster = ScheduleCluster()
     cluster.set("60s")
     set_suspended(cluster, "ana")
     cluster.run(130)
     assert cluster.show("n2").schedule.paused
     set_suspended(cluster)
     cluster.run(10)
-    assert (cluster.moments(), cluster.show().schedule.runs) == ([], ())
+    assert (cluster.run_times(), cluster.show().schedule.runs) == ([], ())
     cluster.run(60)
-    assert len(cluster.moments()) == 1
+    assert len(cluster.run_times()) == 1
 
 
 @pytest.mark.parametrize("during_rollout", [False, True])
 def test_service_stops_and_returns_with_its_replicas(during_rollout: bool) -> None:
-    cluster = Served()
+    cluster = ServiceCluster()
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
     version = 2 if during_rollout else 1
@@ -51,7 +51,7 @@ def test_waiting_tasks_are_held_and_running_tasks_finish() -> None:
     cluster = Cluster(nodes=1)
     job = cluster.submit("n1", replace(SPEC, array=ArrayRange(0, 49)))
     set_suspended(cluster, "user")
-    with pytest.raises(NotPossible):
+    with pytest.raises(OperationNotAllowed):
         cluster.agent("n1").handle(cluster.world.hosts["n1"].clock(), SubmitJob("user", SPEC, 0.0))
     cluster.run(200)
     counts = cluster.agent("n1").job(job).counts

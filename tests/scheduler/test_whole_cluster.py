@@ -30,7 +30,7 @@ def plan(nodes: int, run_mean_s: float, **config: object) -> Plan:
         config=SchedulerConfig(**config),
         link=Link(),
         faults=(),
-        wishes=(),
+        requests=(),
         slow=(),
         run_mean_s=run_mean_s,
         capacities=(Resources(1000, 1024 * MIB),) * nodes,
@@ -51,10 +51,10 @@ class Cluster:
         assert not self.world.checks.violations
 
     def submit(self, home: str, spec: JobSpec = SPEC) -> int:
-        answers: list[object] = []
-        self.world.hosts[home].ask(SubmitJob("user", spec, 0.0), answers.append)
+        responses: list[object] = []
+        self.world.hosts[home].request(SubmitJob("user", spec, 0.0), responses.append)
         self.run(0.1)
-        (job,) = answers
+        (job,) = responses
         assert isinstance(job, int)
         return job
 
@@ -64,7 +64,7 @@ class Cluster:
         return agent
 
 
-def test_a_job_submitted_anywhere_runs_and_ends():
+def test_job_submitted_at_any_node_runs_to_completion():
     cluster = Cluster()
     job = cluster.submit("n2")
     assert job % 1000 == 2
@@ -74,21 +74,21 @@ def test_a_job_submitted_anywhere_runs_and_ends():
     assert cluster.agent("n2").explain(job).summary == "the job has ended: succeeded"
 
 
-def test_a_job_runs_within_milliseconds_of_its_submission_while_nobody_waits():
+def test_job_starts_within_milliseconds_when_queue_is_empty():
     cluster = Cluster(run_mean_s=50.0)
     job = cluster.submit("n3")
     cluster.run(0.3)
     assert cluster.agent("n3").job_state(job) is State.RUNNING
 
 
-def test_best_fit_fills_a_node_before_it_opens_another_and_spread_does_not():
+def test_best_fit_packs_one_node_and_spread_uses_all():
     for policy, nodes in (("best-fit", 1), ("spread", 3)):
         cluster = Cluster(run_mean_s=500.0, policy=policy)
         jobs = [cluster.submit("n1") for _ in range(3)]
         assert len({cluster.agent("n1").job(job).tasks[0].node for job in jobs}) == nodes
 
 
-def test_more_than_the_cluster_holds_waits_its_turn_and_all_of_it_runs():
+def test_work_beyond_capacity_is_queued_and_completes():
     cluster = Cluster()
     jobs = [cluster.submit(f"n{home}", replace_spec(array=ArrayRange(0, 9))) for home in (1, 2, 3)]
     assert any(cluster.agent(f"n{job % 1000}").job(job).counts[State.PENDING] for job in jobs)
@@ -96,7 +96,7 @@ def test_more_than_the_cluster_holds_waits_its_turn_and_all_of_it_runs():
     assert [cluster.agent(f"n{job % 1000}").job_state(job) for job in jobs] == [State.SUCCEEDED] * 3
 
 
-def test_jobs_of_different_homes_are_served_in_the_order_in_which_they_came():
+def test_jobs_of_different_homes_start_in_submission_order():
     cluster = Cluster(nodes=2, run_mean_s=1.0)
     whole = replace_spec(request=Resources(1000, 64 * MIB))
     jobs = [cluster.submit(f"n{1 + number % 2}", whole) for number in range(8)]
@@ -105,34 +105,34 @@ def test_jobs_of_different_homes_are_served_in_the_order_in_which_they_came():
     assert started == jobs
 
 
-def test_what_does_not_fit_names_the_dimension_the_amounts_and_the_number_of_nodes():
+def test_explanation_names_dimension_amounts_and_node_count():
     cluster = Cluster(run_mean_s=500.0)
     for _ in range(12):
         cluster.submit("n1")
     job = cluster.submit("n2")
-    why = cluster.agent("n2").explain(job)
-    assert [(each.dimension, each.need, each.most_free, each.nodes, each.never) for each in why.short] == [
+    explanation = cluster.agent("n2").explain(job)
+    assert [(each.dimension, each.need, each.most_free, each.nodes, each.never) for each in explanation.short] == [
         ("cpu", 250, 0, 3, 0)
     ]
-    assert "cpu is short on 3 of 3 nodes (asks 0.25 cores, at best 0 cores free)" in why.summary
-    assert why.leader == "n1"
-    assert why.position == 0
-    assert why.summary in cluster.agent("n2").job(job).tasks[0].reason
+    assert "cpu is short on 3 of 3 nodes (asks 0.25 cores, at best 0 cores free)" in explanation.summary
+    assert explanation.leader == "n1"
+    assert explanation.position == 0
+    assert explanation.summary in cluster.agent("n2").job(job).tasks[0].reason
 
 
-def test_more_memory_than_any_node_has_is_accepted_explained_and_holds_up_nobody():
+def test_oversized_job_is_accepted_and_explained_and_blocks_nothing():
     cluster = Cluster()
     giant = cluster.submit("n2", replace_spec(request=Resources(10, 1 << 45)))
     after = cluster.submit("n2")
     cluster.run(30)
     assert cluster.agent("n2").job_state(after) is State.SUCCEEDED
-    why = cluster.agent("n2").explain(giant)
-    assert [(each.dimension, each.never) for each in why.short] == [("memory", 3)]
-    assert "3 of them could never take it" in why.summary
-    assert why.short[0].describe(why.nodes) in why.summary, "so that nobody reads it twice"
+    explanation = cluster.agent("n2").explain(giant)
+    assert [(each.dimension, each.never) for each in explanation.short] == [("memory", 3)]
+    assert "3 of them could never take it" in explanation.summary
+    assert explanation.short[0].describe(explanation.nodes) in explanation.summary, "so that nobody reads it twice"
 
 
-def test_an_array_that_holds_itself_back_does_not_wait_for_nodes():
+def test_throttled_array_reports_throttle_as_reason():
     cluster = Cluster(run_mean_s=500.0)
     job = cluster.submit("n1", replace_spec(array=ArrayRange(0, 9, throttle=1)))
     (summary,) = cluster.agent("n1").jobs()
@@ -140,7 +140,7 @@ def test_an_array_that_holds_itself_back_does_not_wait_for_nodes():
     assert summary.why in cluster.agent("n1").explain(job).summary
 
 
-def test_constraints_that_exclude_nodes_are_named():
+def test_explanation_names_excluding_constraint():
     cluster = Cluster()
     nowhere = cluster.submit("n1", replace_spec(constraints=(Constraint("zone", Operator.IN, ("z",)),)))
     assert "3 nodes excluded: the constraint zone in z" in cluster.agent("n1").explain(nowhere).summary
@@ -148,7 +148,7 @@ def test_constraints_that_exclude_nodes_are_named():
     assert cluster.agent("n1").job(there).tasks[0].node == "n2"
 
 
-def test_a_cordoned_node_takes_nothing_and_is_named_until_it_is_open_again():
+def test_cordoned_node_is_reported_and_runs_nothing_until_uncordoned():
     cluster = Cluster(nodes=1)
     cluster.world.hosts["n1"].post(SetAccepting(False))
     job = cluster.submit("n1")
@@ -158,17 +158,17 @@ def test_a_cordoned_node_takes_nothing_and_is_named_until_it_is_open_again():
     assert cluster.agent("n1").job_state(job) is State.SUCCEEDED
 
 
-def test_a_running_service_is_stopped_by_its_cancellation():
+def test_cancel_stops_running_service():
     cluster = Cluster(run_mean_s=500.0)
     job = cluster.submit("n3", replace_spec(kind=JobKind.SERVICE, stop_grace_s=0.5))
     cluster.run(1)
-    cluster.world.hosts["n3"].ask(CancelJob(job, 0.0), lambda _: None)
+    cluster.world.hosts["n3"].request(CancelJob(job, 0.0), lambda _: None)
     cluster.run(5)
     assert cluster.agent("n3").job_state(job) is State.CANCELLED
     assert not any(host.containers for host in cluster.world.hosts.values())
 
 
-def test_every_node_sees_every_other_with_its_report():
+def test_every_node_sees_all_nodes_with_reports():
     cluster = Cluster()
     for name in ("n1", "n2", "n3"):
         seen = cluster.agent(name).nodes()
@@ -176,7 +176,7 @@ def test_every_node_sees_every_other_with_its_report():
         assert all(node.report is not None and node.state == "alive" for node in seen)
 
 
-def test_the_loss_of_the_leader_stops_neither_submission_nor_placement():
+def test_leader_failure_stops_neither_submission_nor_placement():
     cluster = Cluster(run_mean_s=1.0, lost_grace_s=2.0)
     cluster.world.hosts["n1"].lose_power()
     cluster.run(8)
@@ -186,12 +186,12 @@ def test_the_loss_of_the_leader_stops_neither_submission_nor_placement():
     assert cluster.agent("n3").leader == "n2"
 
 
-def replace_spec(**facts: object) -> JobSpec:
+def replace_spec(**fields: object) -> JobSpec:
     """The usual spec with other facts."""
-    return JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **facts})
+    return JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **fields})
 
 
-def test_a_job_that_the_leader_placed_tells_why_there_too():
+def test_placement_by_leader_is_explained():
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     whole = replace_spec(request=Resources(1000, 64 * MIB), time_limit_s=10.0)
     for _ in range(2):
@@ -201,34 +201,34 @@ def test_a_job_that_the_leader_placed_tells_why_there_too():
     wide = cluster.submit("n2", replace_spec(request=Resources(1000, 64 * MIB), gang=Gang(nodes=2)))
     cluster.run(15)
     placed = cluster.agent("n2").explain(waiting).placed[0]
-    said = f"placed on {placed.node} by the leader, n1: the fullest it fits on (best-fit), "
-    assert placed.reason.removeprefix(said) in ("nowhere else is room", "before n1", "before n2")
+    prefix = f"placed on {placed.node} by the leader, n1: the fullest it fits on (best-fit), "
+    assert placed.reason.removeprefix(prefix) in ("nowhere else is room", "before n1", "before n2")
     short = cluster.submit("n2", replace_spec(request=Resources(1000, 64 * MIB), time_limit_s=1.0))
     cluster.run(0.5)
-    (slipped,) = cluster.agent("n2").explain(short).placed
-    assert f"by the leader, n1: it slips past job {wide} without delaying it, nowhere else is room" in slipped.reason
+    (backfilled,) = cluster.agent("n2").explain(short).placed
+    assert f"by the leader, n1: it slips past job {wide} without delaying it, nowhere else is room" in backfilled.reason
     cluster.run(30)
     assert ": the fullest it fits on (best-fit), " in cluster.agent("n2").explain(wide).placed[0].reason
 
 
-def test_a_single_job_that_runs_tells_why_there_and_which_were_the_next_best():
+def test_placement_by_home_is_explained_with_runners_up():
     cluster = Cluster(run_mean_s=50.0)
     job = cluster.submit("n2")
     cluster.run(1)
     (placed,) = cluster.agent("n2").explain(job).placed
     others = " and ".join(sorted({"n1", "n2", "n3"} - {placed.node}))
     swapped = " and ".join(reversed(others.split(" and ")))
-    said = f"placed on {placed.node} by its home: the fullest it fits on (best-fit), before "
-    assert placed.reason in (said + others, said + swapped)
+    prefix = f"placed on {placed.node} by its home: the fullest it fits on (best-fit), before "
+    assert placed.reason in (prefix + others, prefix + swapped)
 
 
-def test_a_node_tells_of_the_jobs_of_others_that_it_runs() -> None:
+def test_node_lists_jobs_that_it_runs_for_other_homes() -> None:
     """While their home is away it is all that is known of them."""
-    cluster, taken = Cluster(run_mean_s=500.0), list[int]()
+    cluster, job_ids = Cluster(run_mean_s=500.0), list[int]()
     array = msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
-    cluster.world.hosts["n1"].ask(SubmitJob("user", array, ZERO_UNIX_S + 10**7), taken.append)
+    cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
     cluster.run(1)
-    (job,) = taken
+    (job,) = job_ids
     wanted = JobFilter(ids=frozenset({element_id(job, 1, 3)}), tasks=ShownTasks.ALL, states=frozenset({State.RUNNING}))
     held = [each for name in ("n1", "n2", "n3") for each in cluster.agent(name).held_jobs(["n1"], wanted)]
     assert [(each.id, each.home, each.state, [task.index for task in each.tasks]) for each in held] == [
@@ -238,14 +238,14 @@ def test_a_node_tells_of_the_jobs_of_others_that_it_runs() -> None:
     assert not cluster.agent(held[0].tasks[0].node).held_jobs(["n1"], JobFilter(owner="another"))
 
 
-def test_what_no_node_could_ever_give_is_named_before_what_is_short_for_now():
+def test_unsatisfiable_dimension_is_listed_before_temporary_shortage():
     cluster = Cluster(nodes=1, run_mean_s=500.0)
     cluster.submit("n1", replace_spec(request=Resources(1000, MIB)))
     job = cluster.submit("n1", replace_spec(request=Resources(500, 8192 * MIB)))
     assert [each.dimension for each in cluster.agent("n1").explain(job).short] == ["memory", "cpu"]
 
 
-def test_every_home_explains_the_places_that_the_leaders_queue_has():
+def test_queue_positions_at_homes_match_leader():
     """Also after a job has overtaken all others, and behind the first hundred, whose homes hear of it in turns."""
     cluster = Cluster(run_mean_s=1e6)
     for _ in range(12 + 110):
@@ -254,4 +254,4 @@ def test_every_home_explains_the_places_that_the_leaders_queue_has():
     cluster.run(4.0)
     queue = cluster.agent("n1").waiting()
     explained = [cluster.agent(each.home).explain(each.job) for each in queue]
-    assert [(each.position, each.waiting) for each in explained] == [(place, 111) for place in range(111)]
+    assert [(each.position, each.waiting) for each in explained] == [(position, 111) for position in range(111)]

@@ -34,7 +34,7 @@ from sim.replay.charges import Charges
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import replay_jobs
 from sim.replay.outages import Outage
-from sim.replay.workload import Details, Job, Workload, lublin, most_at_once
+from sim.replay.workload import Details, Job, Workload, lublin, peak_processors
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ def starts(
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_for_one_user_on_nodes_of_one_processor_it_is_easy_backfilling(seed: int) -> None:
+def test_single_user_on_one_processor_nodes_matches_easy_backfilling(seed: int) -> None:
     """And so is the schedule of whole agents (`test_replay_homes.py`)."""
     work = lublin(jobs=1_000, processors=16, seed=seed, load=0.8)
     hosts = [Host(f"n{number}", 1) for number in range(1, 17)]
@@ -72,7 +72,7 @@ def test_for_one_user_on_nodes_of_one_processor_it_is_easy_backfilling(seed: int
     assert starts_s != work.submit_s
 
 
-def test_who_has_used_less_comes_first() -> None:
+def test_user_with_less_usage_starts_first() -> None:
     """Ana's first job fills the cluster for an hour; of the two that then wait, hers came first."""
     work = workload([(0, 3600, 8), (1, 3600, 8), (2, 3600, 8), (3, 3600, 8)])
     ana, ben = Details("ana"), Details("ben")
@@ -80,16 +80,16 @@ def test_who_has_used_less_comes_first() -> None:
     assert starts(work, [ana, ana, ana, ben]) == [0, 3600, 10_800, 7200]
 
 
-def test_a_limit_holds_and_others_pass() -> None:
+def test_user_limit_is_enforced_and_does_not_block_others() -> None:
     work = workload([(0, 100, 1)] * 10 + [(1, 100, 6)])
     details = [Details("ana")] * 10 + [Details("ben")]
     limit = ("user/ana", User(cpu_milli_max=2000))
-    begun = starts(work, details, limit)
-    assert begun[10] == 1
-    assert most_at_once((at_s, at_s + 100, 1) for at_s in begun[:10] if at_s is not None) == 2
+    starts_s = starts(work, details, limit)
+    assert starts_s[10] == 1
+    assert peak_processors((at_s, at_s + 100, 1) for at_s in starts_s[:10] if at_s is not None) == 2
 
 
-def test_a_partition_is_its_nodes_and_lets_in_whom_it_says() -> None:
+def test_partition_restricts_nodes_and_accounts() -> None:
     hosts = [Host("n1", 4), Host("n2", 4, (("gpu", "a100"),))]
     settings: tuple[tuple[str, AnySetting], ...] = (
         ("account/physics", Account(users=("ana",))),
@@ -104,14 +104,14 @@ def test_a_partition_is_its_nodes_and_lets_in_whom_it_says() -> None:
     assert "a partition that you or your account may use" in next(iter(queue.refusals(work)))
 
 
-def test_reserved_nodes_are_left_in_time_and_taken_again() -> None:
+def test_reserved_nodes_are_vacated_in_time_and_reused() -> None:
     begin = 1_800_000_000.0
-    kept = Reservation(
+    reservation = Reservation(
         nodes=tuple(host.name for host in EIGHT), start_unix_s=begin + 100, end_unix_s=begin + 200, users=("root",)
     )
     work = workload([(0, 90, 8), (10, 60, 8), (20, 5, 8)])
     details = [Details("ana")] * 3
-    starts_s = starts(work, details, ("reservation/maintenance", kept), begin_unix_s=begin)
+    starts_s = starts(work, details, ("reservation/maintenance", reservation), begin_unix_s=begin)
     assert starts_s == [0, 200, 90]
 
 
@@ -120,13 +120,13 @@ def shares(charges: Mapping[tuple[str, str], float]) -> dict[tuple[str, str], fl
     return {owner: charge / total for owner, charge in charges.items()}
 
 
-def test_charges_are_in_the_same_relation_as_those_that_homes_tell() -> None:
+def test_charges_are_proportional_to_those_reported_by_homes() -> None:
     rng = random.Random(7)
     begin = 1_800_000_123.0
     clock = WallClock()
     clock.sync(0.0, begin)
     counters, charges = UsageCounters(clock), Charges(7 * 86_400.0, begin)
-    told: dict[tuple[str, str], float] = {}
+    reported: dict[tuple[str, str], float] = {}
     now = 0.0
     for _ in range(200):
         now += rng.expovariate(1 / 20_000)
@@ -134,9 +134,9 @@ def test_charges_are_in_the_same_relation_as_those_that_homes_tell() -> None:
         charges.add(now, owner, core_s)
         key = int((begin + now) // 86_400), *owner
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
-        told |= {(account, user): charge for account, user, charge in charges.changed(now)}
+        reported |= {(account, user): charge for account, user, charge in charges.changed(now)}
         homes = counters.charges_s(now, 7 * 86_400.0)
-        assert shares(told) == pytest.approx(shares(homes))
+        assert shares(reported) == pytest.approx(shares(homes))
 
 
 # --- as whole agents do it
@@ -154,12 +154,12 @@ TIERS: tuple[tuple[str, AnySetting], ...] = (
 def mixed(jobs: int, seed: int) -> tuple[Workload, list[Details]]:
     """Jobs of three partitions with memory and GPUs; no two events fall together, whose order agents don't promise."""
     work, rng = lublin(jobs, processors=16, seed=seed, load=1.2), random.Random(seed)
-    work.submit_s = [submit_s + place * 0.3719 % 1 for place, submit_s in enumerate(work.submit_s)]
+    work.submit_s = [submit_s + index * 0.3719 % 1 for index, submit_s in enumerate(work.submit_s)]
     work.sort()
     details = []
-    for place, need in enumerate(work.needs):
+    for index, need in enumerate(work.needs):
         partition = rng.choices(("batch", "urgent", "gpu"), (8, 1, 2))[0]
-        need = work.needs[place] = min(need, 4) if partition == "gpu" else need
+        need = work.needs[index] = min(need, 4) if partition == "gpu" else need
         gpus = need if partition == "gpu" else 0
         details.append(Details("ana", "", partition, need * rng.choice((1024, 4096, 16_384)), gpus))
     return work, details
@@ -174,21 +174,21 @@ def mixed(jobs: int, seed: int) -> tuple[Workload, list[Details]]:
     ],
     ids=["partitions", "preemption", "failures"],
 )
-def test_the_schedule_is_that_of_whole_agents_on_mixed_nodes(
+def test_schedule_matches_complete_agents_on_mixed_nodes(
     jobs: int, settings: tuple[tuple[str, AnySetting], ...], outages: tuple[Outage, ...]
 ) -> None:
     work, details = mixed(jobs, seed=1)
-    whole = ManyHomesConfig(
+    config = ManyHomesConfig(
         homes=1, home_first=1, cluster=MIXED, settings=settings, details=details.__getitem__, outages=outages
     )
     queue = AgentsQueue(MIXED, Rules(details.__getitem__, settings, outages=outages))
     planned = replay_jobs(work, 28, "fofoca", planner=queue).starts_s
     assert sum(at_s is not None and at_s > submit_s for at_s, submit_s in zip(planned, work.submit_s, strict=True)) > 50
     assert (queue.preempted.total() > 3, queue.failures) == (len(settings) > 4, len(outages))
-    assert replay_homes(work, 28, whole).starts_s == pytest.approx(planned, abs=5)
+    assert replay_homes(work, 28, config).starts_s == pytest.approx(planned, abs=5)
 
 
-def test_reservations_that_are_kept_up_to_date_are_those_that_would_be_made_anew(
+def test_incremental_reservations_match_recomputed_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     work, details = mixed(400, seed=2)
@@ -199,12 +199,14 @@ def test_reservations_that_are_kept_up_to_date_are_those_that_would_be_made_anew
         rules = Rules(details.__getitem__, TIERS[1:], "conservative", outages=[Outage(1, 20_000.0, 30_000.0)])
         return replay_jobs(work, 56, "fofoca", planner=AgentsQueue(hosts, rules)).starts_s
 
-    kept, planned = conservative(), BackfillPlan._planned
-    monkeypatch.setattr(BackfillPlan, "_planned", lambda plan, queued, taken, _: planned(plan, queued, taken, None))
-    assert conservative() == kept
+    incremental, planned = conservative(), BackfillPlan._plan_reservation
+    monkeypatch.setattr(
+        BackfillPlan, "_plan_reservation", lambda plan, queued, taken, _: planned(plan, queued, taken, None)
+    )
+    assert conservative() == incremental
 
 
-def test_who_loses_a_node_starts_again_at_the_old_place() -> None:
+def test_job_on_failed_node_is_requeued_at_its_old_position() -> None:
     """As `test_replay_outages.py` has it: jobs 1 and 2 fill the machine, and n4 fails with job 2."""
     work = workload([(0, 500, 2), (10, 500, 2), (20, 500, 2)])
     queue = AgentsQueue(EIGHT[:4], Rules(lambda _job: Details("ana"), outages=(Outage(3, 100.0, 400.0),)))
@@ -213,13 +215,13 @@ def test_who_loses_a_node_starts_again_at_the_old_place() -> None:
     assert schedule.policy == "fofoca, 1 failure"
 
 
-def test_who_never_finds_room_again_has_no_start() -> None:
+def test_job_that_never_fits_again_has_no_start_time() -> None:
     work = workload([(0, 500, 4), (600, 10, 4), (700, 10, 3)])
     queue = AgentsQueue(EIGHT[:4], Rules(lambda _job: Details("ana"), outages=(Outage(0, 100.0, inf),)))
     assert replay_jobs(work, 4, "fofoca", planner=queue).starts_s == [None, None, 700]
 
 
-def test_a_higher_tier_takes_the_place_of_the_youngest_once_it_has_run_for_a_minute() -> None:
+def test_higher_tier_preempts_youngest_job_after_minimum_run_time() -> None:
     """Both nodes are full; the urgent job comes when the younger one has run for 20 seconds."""
     work = workload([(0, 5000, 8), (100, 5000, 8), (120, 50, 8)])
     details = [Details("ana"), Details("ana"), Details("ben", "", "urgent")]
@@ -230,7 +232,7 @@ def test_a_higher_tier_takes_the_place_of_the_youngest_once_it_has_run_for_a_min
     assert schedule.policy == "fofoca, 1 preempted"
 
 
-def test_a_machine_of_processors_is_planned_as_nodes_of_one_are() -> None:
+def test_processor_pool_is_planned_like_one_processor_nodes() -> None:
     work = lublin(jobs=400, processors=16, seed=4, load=0.9)
     details = [Details(f"u{user}") for user in work.users]
     nodes = [Host(f"n{number}", 1) for number in range(1, 17)]
@@ -241,7 +243,7 @@ def test_a_machine_of_processors_is_planned_as_nodes_of_one_are() -> None:
 # --- the command
 
 
-def test_a_trace_is_played_on_a_clusters_nodes_with_its_settings(tmp_path: Path) -> None:
+def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> None:
     cluster, settings = tmp_path / "cluster.toml", tmp_path / "settings.json"
     cluster.write_text('[[node]]\nname = "big"\ncount = 8\ncpu = 8\nmemory = "64G"\n')
     settings.write_text(json.dumps([{"kind": "user", "name": "u3", "tasks_max": 1}]))
@@ -257,10 +259,10 @@ def test_a_trace_is_played_on_a_clusters_nodes_with_its_settings(tmp_path: Path)
         str(settings),
     ]
     done = CliRunner().invoke(run, [*words, "--json"])
-    told = json.loads(done.stdout)
-    assert [each["policy"] for each in told["runs"]] == ["easy", "fofoca"]
-    assert told["runs"][1]["processors"] == 64
-    assert told["left_out"] == {
+    report = json.loads(done.stdout)
+    assert [each["policy"] for each in report["runs"]] == ["easy", "fofoca"]
+    assert report["runs"][1]["processors"] == 64
+    assert report["left_out"] == {
         "refused by the settings: it asks for 2, and the limit of user u3 is 1": 3,
         "refused by the settings: it asks for 4, and the limit of user u3 is 1": 2,
     }
@@ -276,7 +278,7 @@ def test_a_trace_is_played_on_a_clusters_nodes_with_its_settings(tmp_path: Path)
         ('[{"kind": "user", "name": "ana", "tasks": 1}]', "user/ana: tasks: "),
     ],
 )
-def test_settings_that_are_none_are_told_by_name(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_settings_are_reported_by_name(tmp_path: Path, text: str, message: str) -> None:
     settings = tmp_path / "settings.json"
     settings.write_text(text)
     done = CliRunner().invoke(run, [str(SMALL), "--policy", "fofoca", "--settings", str(settings)])
@@ -284,12 +286,12 @@ def test_settings_that_are_none_are_told_by_name(tmp_path: Path, text: str, mess
     assert message in str(done.exception) + done.stderr
 
 
-def test_settings_need_the_queue_that_heeds_them(tmp_path: Path) -> None:
+def test_settings_require_fofoca_policy(tmp_path: Path) -> None:
     done = CliRunner().invoke(run, [str(SMALL), "--settings", str(tmp_path / "none")])
     assert "--policy fofoca" in str(done.exception)
 
 
-def test_sacct_names_users_accounts_and_partitions(tmp_path: Path) -> None:
+def test_sacct_trace_provides_users_accounts_and_partitions(tmp_path: Path) -> None:
     dump, settings = tmp_path / "dump.txt", tmp_path / "settings.json"
     lines = ["JobID|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocCPUS"]
     for number in range(1, 5):
@@ -297,16 +299,16 @@ def test_sacct_names_users_accounts_and_partitions(tmp_path: Path) -> None:
     dump.write_text("\n".join(lines) + "\n")
     settings.write_text('[{"kind": "partition", "name": "gpu", "users": ["ben"]}]')
     done = CliRunner().invoke(run, [str(dump), "--policy", "fofoca", "--settings", str(settings), "--json"])
-    told = json.loads(done.stdout)
-    assert (told["jobs"], told["jobs_unfinished"]) == (0, 4)
+    report = json.loads(done.stdout)
+    assert (report["jobs"], report["jobs_unfinished"]) == (0, 4)
 
 
-def four_at_once(folder: Path, had: str, *settings: Mapping[str, object]) -> list[str]:
+def four_at_once(directory: Path, tres: str, *settings: Mapping[str, object]) -> list[str]:
     """Return the words for four jobs of an hour that come together, under these settings."""
-    rows = (f"{job}|ana|batch|0|3600|60|cpu=2,{had}" for job in range(1, 5))
-    (folder / "dump").write_text("\n".join(("JobID|User|Partition|Submit|ElapsedRaw|TimelimitRaw|AllocTRES", *rows)))
-    (folder / "settings.json").write_text(json.dumps(settings))
-    return [str(folder / "dump"), "--policy", "fofoca", "--settings", str(folder / "settings.json"), "--json"]
+    rows = (f"{job}|ana|batch|0|3600|60|cpu=2,{tres}" for job in range(1, 5))
+    (directory / "dump").write_text("\n".join(("JobID|User|Partition|Submit|ElapsedRaw|TimelimitRaw|AllocTRES", *rows)))
+    (directory / "settings.json").write_text(json.dumps(settings))
+    return [str(directory / "dump"), "--policy", "fofoca", "--settings", str(directory / "settings.json"), "--json"]
 
 
 def test_jobs_wait_for_licences(tmp_path: Path) -> None:
@@ -314,22 +316,22 @@ def test_jobs_wait_for_licences(tmp_path: Path) -> None:
     assert json.loads(CliRunner().invoke(run, [*words, "--processors", "8"]).stdout)["mean_wait_s"] == 1800
 
 
-def test_a_size_is_found_by_the_settings_and_by_what_nodes_have(tmp_path: Path) -> None:
+def test_sizing_respects_settings_and_node_resources(tmp_path: Path) -> None:
     partition = {"kind": "partition", "name": "batch", "constraints": ["node=old"]}
     more = ["--target", "max_wait<=1h", "--resamples", "0", "--node-type", "n:cpu=8,memory=16G"]
     words = four_at_once(tmp_path, "mem=12G", partition)
-    told = json.loads(CliRunner().invoke(size, [*words, *more]).stdout)
-    assert told["nodes"] == {"n": 2}, "by processors alone one would do"
-    assert "partitions have all" in told["assumed"][0]
+    report = json.loads(CliRunner().invoke(size, [*words, *more]).stdout)
+    assert report["nodes"] == {"n": 2}, "by processors alone one would do"
+    assert "partitions have all" in report["assumed"][0]
     words = four_at_once(tmp_path, "mem=12G", {"kind": "user", "name": "ana", "tasks_max": 1})
     more[1] = "makespan<=4h"
     assert json.loads(CliRunner().invoke(size, [*words, *more]).stdout)["figures"]["max_wait_s"] == 3 * 3600
 
 
-def test_a_sweep_gives_partitions_the_further_nodes_of_their_kind(tmp_path: Path) -> None:
+def test_sweep_adds_extra_nodes_to_their_types_partitions(tmp_path: Path) -> None:
     words = four_at_once(tmp_path, "mem=12G", {"kind": "partition", "name": "batch", "constraints": ["node=a"]})
     cluster = tmp_path / "cluster.toml"
     cluster.write_text('[[node]]\nname = "a"\nnames = ["a"]\ncpu = 8\nmemory = "16G"\n')
     more = ["--cluster", str(cluster), "--nodes", "100%,200%", "--out", str(tmp_path / "out"), "--processes", "1"]
-    told = json.loads(CliRunner().invoke(sweep, [*words, *more]).stdout)
-    assert [each["figures"]["max_wait_s"] for each in told] == [3 * 3600, 3600]
+    report = json.loads(CliRunner().invoke(sweep, [*words, *more]).stdout)
+    assert [each["figures"]["max_wait_s"] for each in report] == [3 * 3600, 3600]

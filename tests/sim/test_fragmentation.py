@@ -8,17 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sim.replay.fragmentation import Fragmentation, Kind
+from sim.replay.fragmentation import Fragmentation, TaskKind
 
 KINDS = st.builds(
-    lambda weight, cpu, need: Kind(weight, cpu, *need),
+    lambda weight, cpu, need: TaskKind(weight, cpu, *need),
     st.integers(1, 9),
     st.sampled_from([0, 1000, 4000, 16_000]),
     st.sampled_from([(0, 0), (1, 100), (1, 500), (1, 510), (1, 1000), (2, 1000), (4, 1000), (8, 1000)]),
 )
 
 
-def defined(mix: list[Kind], cpu_milli: int, devices: list[int]) -> float:
+def reference_measure(mix: list[TaskKind], cpu_milli: int, devices: list[int]) -> float:
     """The paper's words: everything where a task cannot run or wants no GPU, else the devices too small for it."""
     total = 0.0
     for kind in mix:
@@ -34,18 +34,18 @@ def defined(mix: list[Kind], cpu_milli: int, devices: list[int]) -> float:
     cpu_milli=st.integers(0, 20_000),
     devices=st.lists(st.sampled_from([0, 90, 100, 499, 500, 505, 999, 1000]), max_size=8),
 )
-def test_the_measure_is_the_one_defined(mix: list[Kind], cpu_milli: int, devices: list[int]) -> None:
-    assert Fragmentation(mix).measure(cpu_milli, devices) == pytest.approx(defined(mix, cpu_milli, devices))
+def test_measure_matches_definition(mix: list[TaskKind], cpu_milli: int, devices: list[int]) -> None:
+    assert Fragmentation(mix).measure(cpu_milli, devices) == pytest.approx(reference_measure(mix, cpu_milli, devices))
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_it_lies_between_nothing_and_all_that_is_free(seed: int) -> None:
+def test_measure_is_between_zero_and_total_free_capacity(seed: int) -> None:
     rng = random.Random(seed)
-    mix = Fragmentation([Kind(1, 1000, 1, 500), Kind(1, 1000, 2, 1000)])
+    mix = Fragmentation([TaskKind(1, 1000, 1, 500), TaskKind(1, 1000, 2, 1000)])
     for _ in range(200):
         devices = [rng.randrange(1001) for _ in range(rng.randrange(9))]
         assert -1e-9 <= mix.measure(rng.randrange(3000), devices) <= sum(devices) + 1e-9, f"seed {seed}"
 
 
-def test_a_mix_of_nothing_finds_everything_unusable() -> None:
+def test_empty_mix_makes_all_capacity_unusable() -> None:
     assert Fragmentation([]).measure(1000, [1000, 500]) == 1500

@@ -12,18 +12,18 @@ from sim.replay.free_index import FreeIndex
 SHAPES = ((8000, 16_384), (16_000, 65_536), (96_000, 393_216), (7, 3))
 
 
-def share(request: tuple[int, int], free: tuple[int, int], whole: tuple[int, int]) -> Fraction:
-    return sum((Fraction(f - r, w) for r, f, w in zip(request, free, whole, strict=True)), Fraction(0))
+def share(request: tuple[int, int], free: tuple[int, int], capacity: tuple[int, int]) -> Fraction:
+    return sum((Fraction(f - r, w) for r, f, w in zip(request, free, capacity, strict=True)), Fraction(0))
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("shapes", [1, 4])
-def test_the_index_agrees_with_a_look_at_every_node(seed: int, shapes: int) -> None:
+def test_index_matches_linear_scan(seed: int, shapes: int) -> None:
     rng = random.Random(seed)
-    index, whole, free, held = FreeIndex(), {}, {}, []
+    index, capacity, free, held = FreeIndex(), {}, {}, []
     for node in range(120):
-        whole[node] = free[node] = rng.choice(SHAPES[:shapes])
-        index.add(node, *whole[node])
+        capacity[node] = free[node] = rng.choice(SHAPES[:shapes])
+        index.add(node, *capacity[node])
     for _ in range(1500):
         if held and rng.random() < 0.45:
             node, cpu, memory = held.pop(rng.randrange(len(held)))
@@ -32,14 +32,14 @@ def test_the_index_agrees_with_a_look_at_every_node(seed: int, shapes: int) -> N
             continue
         wanted = (rng.choice((1, 3, 250, 1000, 4000, 9000)), rng.choice((0, 1, 512, 1000, 8192, 30_000)))
         fits = [node for node in free if free[node][0] >= wanted[0] and free[node][1] >= wanted[1]]
-        rated = [(share(wanted, free[node], whole[node]), node) for node in fits]
+        rated = [(share(wanted, free[node], capacity[node]), node) for node in fits]
         tightest, emptiest = index.best_fit(*wanted), index.spread(*wanted)
         assert (tightest and tightest.node) == (min(rated)[1] if rated else None), f"seed {seed}"
-        most = max(rated, key=lambda each: (each[0], -each[1]))[1] if rated else None
-        assert (emptiest and emptiest.node) == most, f"seed {seed}"
+        expected_emptiest = max(rated, key=lambda each: (each[0], -each[1]))[1] if rated else None
+        assert (emptiest and emptiest.node) == expected_emptiest, f"seed {seed}"
         if tightest is not None:
             assert Fraction(tightest.left, tightest.whole) == min(rated)[0]
-            node = rng.choice((tightest.node, most))
+            node = rng.choice((tightest.node, expected_emptiest))
             held.append((node, *wanted))
             free[node] = (free[node][0] - wanted[0], free[node][1] - wanted[1])
             index.change(node, -wanted[0], -wanted[1])

@@ -20,14 +20,14 @@ from sim.traces.batch import read_batch
 from sim.traces.history import read_tasks, to_workload, write_history
 from sim.traces.swf import read_swf, write_swf
 
-BEGAN = 1_700_000_000.0
+START_UNIX_S = 1_700_000_000.0
 
 
 def task(job: int, **changes: Any) -> EndedTask:
     fields: dict[str, Any] = {
         "job": job, "index": 0, "name": 'a, "name"', "owner": "ann", "account": "", "kind": "batch",
-        "state": "succeeded", "node": "n1", "attempt": 1, "exit_code": 0, "submitted_unix_s": BEGAN + job,
-        "started_unix_s": BEGAN + job + 5, "ended_unix_s": BEGAN + job + 15, "time_limit_s": 60.0,
+        "state": "succeeded", "node": "n1", "attempt": 1, "exit_code": 0, "submitted_unix_s": START_UNIX_S + job,
+        "started_unix_s": START_UNIX_S + job + 5, "ended_unix_s": START_UNIX_S + job + 15, "time_limit_s": 60.0,
         "cpu_milli": 1500, "memory_bytes": 1 << 30, "gang": 0, "cpu_ns": 2_500_000_000, "memory_peak_bytes": 77,
     }  # fmt: skip
     return EndedTask(**(fields | changes))
@@ -51,7 +51,7 @@ def history(tmp_path: Path) -> Path:
     return path
 
 
-def test_batch_tasks_that_ran_are_jobs_and_a_gang_is_one(history: Path) -> None:
+def test_batch_tasks_that_ran_become_jobs_and_gang_becomes_one_job(history: Path) -> None:
     trace = read_batch(history)
     assert list(trace.workload) == [
         BatchJob(2, 0.0, 10.0, 60.0, 2, 2),
@@ -61,7 +61,7 @@ def test_batch_tasks_that_ran_are_jobs_and_a_gang_is_one(history: Path) -> None:
     assert (trace.bad.count, trace.left_out, trace.processors) == (0, {"never ran": 1}, 10)
 
 
-def test_a_job_has_the_memory_and_gpus_of_all_its_ranks(tmp_path: Path) -> None:
+def test_job_sums_memory_and_gpus_of_all_ranks(tmp_path: Path) -> None:
     path = tmp_path / "history.csv"
     with path.open("w") as out:
         write_history(out, [task(3, gang=4, nodes=2, gpus=1, partition="fast", index=rank) for rank in range(4)])
@@ -69,14 +69,14 @@ def test_a_job_has_the_memory_and_gpus_of_all_its_ranks(tmp_path: Path) -> None:
     assert [each.demand.gpus for each in read_tasks(path)[0]] == [1] * 4
 
 
-def test_all_tasks_that_ran_come_and_go_on_nodes(history: Path) -> None:
+def test_all_tasks_that_ran_become_node_visits(history: Path) -> None:
     visits, bad = read_tasks(history)
     assert bad.count == 0
     assert [each.demand for each in visits] == [Demand(1500, 1024), Demand(250, 1024), *[Demand(1500, 1024)] * 5]
     assert {each.leave_s - each.arrive_s for each in visits} == {10.0}
 
 
-def test_swf_has_the_real_waits_and_the_same_jobs_as_the_csv(history: Path, tmp_path: Path) -> None:
+def test_swf_has_real_wait_times_and_same_jobs_as_csv(history: Path, tmp_path: Path) -> None:
     work, starts = to_workload(TASKS, "x")
     with (tmp_path / "h.swf").open("w") as out:
         write_swf(out, work, 6, starts)
@@ -87,24 +87,24 @@ def test_swf_has_the_real_waits_and_the_same_jobs_as_the_csv(history: Path, tmp_
     assert waits == [5.0, 5.0, 5.0]
 
 
-def test_a_history_without_a_batch_task_makes_no_trace() -> None:
+def test_history_without_batch_tasks_is_rejected() -> None:
     with pytest.raises(BadTrace, match="no batch task that ran"):
         to_workload([task(2, kind="service")], "x")
 
 
-def test_other_files_are_told_from_a_history() -> None:
+def test_history_starts_with_identifying_header() -> None:
     out = io.StringIO()
     write_history(out, [])
     assert out.getvalue().startswith("job,index,name,owner,")
 
 
-def test_a_page_ends_within_a_job_and_the_next_goes_on_there() -> None:
+def test_pagination_resumes_in_middle_of_job() -> None:
     spec = JobSpec("a", ("x",), Resources(1000, 1), array=ArrayRange(0, 9))
-    jobs = {number: Job(JobRecord(number, "ann", spec, BEGAN), 0.0) for number in (1001, 2001)}
+    jobs = {number: Job(JobRecord(number, "ann", spec, START_UNIX_S), 0.0) for number in (1001, 2001)}
     for number, job in jobs.items():
         for index in range(10):
             done = index != 3 or number == 2001
-            result = Result(exit_code=0, started_unix_s=BEGAN, ended_unix_s=BEGAN + 1)
+            result = Result(exit_code=0, started_unix_s=START_UNIX_S, ended_unix_s=START_UNIX_S + 1)
             job.put(index, TaskRecord(State.SUCCEEDED, 1, "n1", result=result) if done else TaskRecord())
     seen, after = [], (0, 0)
     while after is not None:

@@ -7,7 +7,7 @@ from sim.kernel import Kernel
 
 
 @given(st.lists(st.integers(0, 50), max_size=60))
-def test_events_run_by_time_and_equal_times_by_order_of_scheduling(times: list[int]) -> None:
+def test_events_run_in_time_order_and_ties_in_scheduling_order(times: list[int]) -> None:
     kernel = Kernel(1)
     ran: list[tuple[int, int]] = []
     for number, time in enumerate(times):
@@ -17,7 +17,7 @@ def test_events_run_by_time_and_equal_times_by_order_of_scheduling(times: list[i
     assert len(ran) == len(times)
 
 
-def test_a_time_already_past_means_now() -> None:
+def test_event_scheduled_in_past_runs_now() -> None:
     kernel = Kernel(1)
     seen: list[float] = []
     kernel.at(5, lambda: kernel.at(1, lambda: seen.append(kernel.now)))
@@ -26,7 +26,7 @@ def test_a_time_already_past_means_now() -> None:
     assert kernel.now == 10
 
 
-def test_cancelled_events_do_not_run_and_do_not_pile_up() -> None:
+def test_cancelled_events_do_not_run_or_accumulate() -> None:
     kernel = Kernel(1)
     ran: list[int] = []
     for number in range(50_000):
@@ -40,7 +40,7 @@ def test_cancelled_events_do_not_run_and_do_not_pile_up() -> None:
     handle.cancel()
 
 
-def test_the_predicate_stops_after_the_event_that_makes_it_true() -> None:
+def test_run_stops_after_event_that_satisfies_predicate() -> None:
     kernel = Kernel(1)
     ran: list[int] = []
     for number in range(5):
@@ -49,7 +49,7 @@ def test_the_predicate_stops_after_the_event_that_makes_it_true() -> None:
     assert (ran, kernel.now) == ([0, 1, 2], 2)
 
 
-def test_a_stream_depends_on_seed_and_id_alone() -> None:
+def test_random_stream_depends_only_on_seed_and_id() -> None:
     draws = [Kernel(1).random("node", "n1").random() for _ in range(2)]
     kernel = Kernel(1)
     kernel.random("someone else").random()

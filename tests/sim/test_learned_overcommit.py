@@ -12,10 +12,10 @@ import pytest
 from sim.errors import BadTrace, BadValue
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.overcommit import Ratios, fill, overcommit
-from sim.replay.overcommit_rules import Gossip, NodePromises, parse_amount
+from sim.replay.overcommit_rules import NodeLimits, UsageGossip, parse_amount
 from sim.replay.recorded import Machine, Recordings
 from sim.replay.tasks import Visit
-from sim.replay.usage import Own
+from sim.replay.usage import TraceUsage
 from sim.traces.history import read_tasks
 from sim.traces.machines import read_machines
 
@@ -39,25 +39,25 @@ def recordings(count: int = 60, seed: int = 1) -> Recordings:
     return Recordings(machines, seed)
 
 
-def test_what_is_learnt_promises_much_at_the_accepted_risk_where_a_fixed_ratio_is_too_much() -> None:
+def test_learned_overcommit_stays_within_risk_where_fixed_ratio_does_not() -> None:
     source = recordings()
     days = 2 * 86_400.0
-    learnt = fill([NODE], source, days, "best-fit", Ratios("auto", 10.0), source)
+    learned = fill([NODE], source, days, "best-fit", Ratios("auto", 10.0), source)
     fixed = fill([NODE], source, days, "best-fit", Ratios(8.0, 10.0), source)
-    assert learnt.cpu_committed > 2.5
-    assert learnt.cpu_over < 0.004
-    assert fixed.cpu_over > 10 * max(0.001, learnt.cpu_over)
-    assert learnt == fill([NODE], source, days, "best-fit", Ratios("auto", 10.0), source)
+    assert learned.cpu_committed > 2.5
+    assert learned.cpu_over < 0.004
+    assert fixed.cpu_over > 10 * max(0.001, learned.cpu_over)
+    assert learned == fill([NODE], source, days, "best-fit", Ratios("auto", 10.0), source)
 
 
-def test_nodes_tell_each_other_of_relatives_and_of_their_days_as_agents_do() -> None:
-    nodes = [NodePromises(NODE, "auto", 1.0) for _ in range(3)]
-    gossip = Gossip(nodes)
+def test_nodes_gossip_usage_of_related_tasks_and_daily_history_like_agents() -> None:
+    nodes = [NodeLimits(NODE, "auto", 1.0) for _ in range(3)]
+    gossip = UsageGossip(nodes)
     for task in range(8):
         nodes[0].reserve(task, Demand(1000, 64), (1 + task % 2,))
     for step in range(1, DAY + 1):
         nodes[0].learn(step, {task: (900.0 if task % 2 else 20.0, 32.0) for task in range(8)})
-        gossip.tell(step)
+        gossip.exchange(step)
     easy, hard = (nodes[1].agent.cpu.level("new", (name,), 1.0) for name in (1, 2))
     assert easy < 0.1 < 0.8 < hard
     for task in range(8):
@@ -65,7 +65,7 @@ def test_nodes_tell_each_other_of_relatives_and_of_their_days_as_agents_do() -> 
     assert nodes[1].free().cpu_milli > 2000, "it begins with half a day of experience"
 
 
-def test_tasks_are_relatives_by_what_recordings_and_traces_say(tmp_path: Path) -> None:
+def test_related_tasks_are_identified_from_recordings_and_traces(tmp_path: Path) -> None:
     for name in ("a_example_org_uw_oneswarm", "b_example_org_nyu_d", "b_example_org_uw_oneswarm", "plain.txt"):
         (tmp_path / name).write_text("5\n")
     first, other, second, plain = (machine.relatives for machine in read_machines(tmp_path)[0])
@@ -81,7 +81,7 @@ def test_tasks_are_relatives_by_what_recordings_and_traces_say(tmp_path: Path) -
     assert ana == again != bo
 
 
-def test_memory_is_learnt_by_peaks_and_somebody_leaves_before_the_kernel_kills() -> None:
+def test_memory_is_learned_from_peaks_and_growth_causes_evictions_or_kills() -> None:
     source = recordings()
     run = fill([NODE], source, 86_400.0, "best-fit", Ratios(100.0, "auto"), source)
     assert run.memory_committed > 1.5
@@ -93,19 +93,19 @@ def test_memory_is_learnt_by_peaks_and_somebody_leaves_before_the_kernel_kills()
 
 
 @pytest.mark.parametrize("rule", ["5sigma", "p99", "5sigma+p99"])
-def test_other_rules_count_the_young_in_full_and_the_old_by_what_they_used(rule: str) -> None:
-    promises = NodePromises(NODE, parse_amount(rule), 1.0)
+def test_statistical_rules_count_new_tasks_by_request_and_old_tasks_by_usage(rule: str) -> None:
+    commitments = NodeLimits(NODE, parse_amount(rule), 1.0)
     for task in range(8):
-        promises.reserve(task, Demand(1000, 1024))
-    assert promises.free() == (0, 56 << 10)
+        commitments.reserve(task, Demand(1000, 1024))
+    assert commitments.free() == (0, 56 << 10)
     for step in range(10):
-        promises.learn(step, dict.fromkeys(range(8), (100.0, 512.0)))
-    assert promises.free().cpu_milli == 7200
-    promises.release(0, Demand(1000, 1024))
-    assert promises.free().memory_mib == 57 << 10
+        commitments.learn(step, dict.fromkeys(range(8), (100.0, 512.0)))
+    assert commitments.free().cpu_milli == 7200
+    commitments.release(0, Demand(1000, 1024))
+    assert commitments.free().memory_mib == 57 << 10
 
 
-def test_rules_are_named_and_nothing_else_is_taken() -> None:
+def test_only_known_rule_names_are_accepted() -> None:
     assert parse_amount("2.5") == 2.5
     assert parse_amount(" AUTO ") == "auto"
     for text in ("often", "p101", "sigma", "5sigma+", "5sigma+2"):
@@ -113,7 +113,7 @@ def test_rules_are_named_and_nothing_else_is_taken() -> None:
             parse_amount(text)
 
 
-def test_planetlabs_and_bitbrains_folders_are_read_as_they_are(tmp_path: Path) -> None:
+def test_planetlab_and_bitbrains_directories_are_read_unmodified(tmp_path: Path) -> None:
     lab, bitbrains = tmp_path / "lab", tmp_path / "rnd"
     lab.mkdir()
     bitbrains.mkdir()
@@ -123,19 +123,19 @@ def test_planetlabs_and_bitbrains_folders_are_read_as_they_are(tmp_path: Path) -
     rows = "1372629804;\t2;\t5851.9;\t87.7;\t1.5;\t8388608.0;\t4194304.0;\t160.8\n"
     (bitbrains / "1.csv").write_text(HEADER + rows + rows.replace("1.5", "50"))
     (bitbrains / "2.csv").write_text(HEADER + rows.replace("8388608.0", "0.0"))
-    (machine,), said = read_machines(lab)
+    (machine,), findings = read_machines(lab)
     assert (machine.demand, [round(each, 3) for each in machine.cpu]) == (Demand(1000, 0), [0.05, 1.0, 0.0])
-    assert "host_b" in said.first[0][1]
-    (machine,), said = read_machines(bitbrains)
+    assert "host_b" in findings.first[0][1]
+    (machine,), findings = read_machines(bitbrains)
     assert machine.demand == Demand(2000, 8192)
     assert ([round(each, 3) for each in machine.cpu], list(machine.memory)) == ([0.015, 0.5], [0.5, 0.5])
-    assert said.left_out == {"no cores or no memory": 1}
+    assert findings.left_out == {"no cores or no memory": 1}
     (tmp_path / "none").mkdir()
     with pytest.raises(BadTrace, match="no machine"):
         read_machines(tmp_path / "none")
 
 
-def test_tasks_may_say_themselves_what_they_used(tmp_path: Path) -> None:
+def test_trace_can_provide_each_tasks_usage(tmp_path: Path) -> None:
     (tmp_path / "map.toml").write_text(
         'arrive = {column = "from", unit = "s"}\nleave = {column = "to", unit = "s"}\ncpu = {column = "c"}\n'
         'cpu_used = {column = "busy", unit = "of-request", scale = 0.01}\n'
@@ -148,6 +148,6 @@ def test_tasks_may_say_themselves_what_they_used(tmp_path: Path) -> None:
         [NODE],
         [*visits, Visit(99.0, 100.0, Demand(1, 1))],
         "best-fit",
-        usage=Own([v.used for v in visits] + [(1.0, 1.0)]),
+        usage=TraceUsage([v.used for v in visits] + [(1.0, 1.0)]),
     )
     assert run.cpu_used == pytest.approx((0.5 + 2) / 8, abs=0.01)

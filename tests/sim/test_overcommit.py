@@ -23,7 +23,7 @@ def nodes(count: int = 1) -> list[NodeSpec]:
     return [NodeSpec(f"n{number}", 8000, 8 * GIB) for number in range(count)]
 
 
-def stays(count: int, memory_mib: int = GIB, cpu_milli: int = 1000, leave_s: float = 100.0) -> list[Visit]:
+def make_visits(count: int, memory_mib: int = GIB, cpu_milli: int = 1000, leave_s: float = 100.0) -> list[Visit]:
     return [Visit(0.0, leave_s, Demand(cpu_milli, memory_mib)) for _ in range(count)] + [
         Visit(leave_s + 1, leave_s + 2, Demand(1, 1))
     ]
@@ -33,28 +33,28 @@ def half() -> Series:
     return Series([[Step(0.0, 0.5, 0.5)]])
 
 
-def test_without_overcommit_nothing_is_killed_and_the_rest_is_refused() -> None:
-    run = overcommit(nodes(), stays(10), "best-fit")
+def test_without_overcommit_nothing_is_killed_and_excess_is_refused() -> None:
+    run = overcommit(nodes(), make_visits(10), "best-fit")
     assert (run.refused, run.oom_kills, run.cpu_short) == (2, 0, 0)
     assert run.memory_committed_peak == 1
 
 
-def test_what_is_promised_twice_fits_while_half_of_it_is_used() -> None:
-    run = overcommit(nodes(), stays(16), "best-fit", Ratios(2, 2), half())
+def test_double_overcommit_fits_at_half_usage() -> None:
+    run = overcommit(nodes(), make_visits(16), "best-fit", Ratios(2, 2), half())
     assert (run.refused, run.oom_kills, run.cpu_short) == (0, 0, 0)
     assert run.memory_committed_peak == 2
     assert run.cpu_used == pytest.approx(100 / 101, abs=0.01)
 
 
-def test_memory_that_is_not_there_kills_and_cpu_that_is_not_there_is_short() -> None:
-    memory = overcommit(nodes(), stays(16), "best-fit", Ratios(2, 2))
+def test_memory_shortage_kills_and_cpu_shortage_throttles() -> None:
+    memory = overcommit(nodes(), make_visits(16), "best-fit", Ratios(2, 2))
     assert memory.oom_kills > 0
-    cpu = overcommit(nodes(), stays(16, memory_mib=16), "best-fit", Ratios(2, 1))
+    cpu = overcommit(nodes(), make_visits(16, memory_mib=16), "best-fit", Ratios(2, 1))
     assert (cpu.oom_kills, cpu.refused) == (0, 0)
     assert cpu.cpu_short == pytest.approx(0.5, abs=0.01)
 
 
-def test_who_is_furthest_above_its_request_is_killed() -> None:
+def test_task_furthest_above_its_request_is_killed() -> None:
     """The second task grows beyond its request and beyond the node; the first stays within and lives."""
     grows = Series([[Step(0.0, 0.1, 0.5)], [Step(0.0, 0.1, 0.5), Step(10.0, 0.1, 12.0), Step(1e9, 0.1, 12.0)]], seed=0)
     drawn = [next(islice(grows.of(number, 0.0), 1, 2), Step(0, 0, 0)).memory for number in range(20)]
@@ -65,15 +65,15 @@ def test_who_is_furthest_above_its_request_is_killed() -> None:
     assert run.tasks == len(visits)
 
 
-def test_a_failed_nodes_tasks_start_elsewhere_after_a_while() -> None:
-    visits = [*stays(8, leave_s=1000.0)]
+def test_failed_nodes_tasks_restart_after_delay() -> None:
+    visits = [*make_visits(8, leave_s=1000.0)]
     run = overcommit(nodes(2), visits, "best-fit", outages=[Outage(0, 100.0, 200.0), Outage(1, 100.0, 150.0)])
     assert (run.outages, run.lost, run.restarted + run.refused) == (2, 8, 8)
     alone = overcommit(nodes(1), visits, "best-fit", outages=[Outage(0, 100.0, 110.0)], notice_s=30)
     assert (alone.lost, alone.restarted, alone.refused) == (8, 8, 0)
 
 
-def test_what_an_outage_took_waits_for_room_for_as_long_as_it_would_have_stayed() -> None:
+def test_displaced_task_waits_for_capacity_until_its_original_end_time() -> None:
     """Two services fill two nodes; one node is down for 1000 s. A task that ends meanwhile is given up."""
     whole = Demand(8000, GIB)
     visits = [Visit(0.0, inf, whole), Visit(0.0, inf, whole), Visit(90_000.0, inf, Demand(1, 1))]
@@ -82,11 +82,11 @@ def test_what_an_outage_took_waits_for_room_for_as_long_as_it_would_have_stayed(
     assert [each.node for each in run.landed] == ["n0", "n1", ""]
     ends = [Visit(0.0, 1500.0, whole), Visit(0.0, 1500.0, whole), Visit(3000.0, inf, whole)]
     assert overcommit(nodes(2), ends, "best-fit", outages=[Outage(1, 1000.0, 2000.0)]).refused == 1
-    for_good = overcommit(nodes(2), visits, "best-fit", outages=[Outage(1, 1000.0, inf)])
-    assert (for_good.waiting, for_good.away_s) == (1, 89_000.0)
+    permanent = overcommit(nodes(2), visits, "best-fit", outages=[Outage(1, 1000.0, inf)])
+    assert (permanent.waiting, permanent.away_s) == (1, 89_000.0)
 
 
-def test_overlapping_outages_give_a_node_back_once() -> None:
+def test_overlapping_outages_restore_node_only_once() -> None:
     visits = [Visit(0.0, 1.0, Demand(1, 1)), *(Visit(50.0, 60.0, Demand(1000, GIB)) for _ in range(16))]
     outages = [Outage(0, 2.0, 10.0), Outage(0, 5.0, 20.0)]
     assert overcommit(nodes(1), visits, "best-fit", outages=outages).refused == 8
@@ -116,7 +116,7 @@ def test_tasks_and_resources_are_conserved(seed: int, policy: str) -> None:
     assert all(-1e-9 <= point.memory_used <= 1 + 1e-9 for point in run.curve)
 
 
-def test_a_models_days_swing_and_its_draws_are_its_tasks() -> None:
+def test_usage_model_has_daily_cycle_and_is_deterministic_per_task() -> None:
     model = Model(mean=0.5, swing=0.8, noise=0.0, seed=3)
     day = [step.cpu for step in islice(model.of(7, 0.0), 288)]
     assert max(day) > 0.8
@@ -128,7 +128,7 @@ def test_a_models_days_swing_and_its_draws_are_its_tasks() -> None:
             parse_model(text)
 
 
-def test_series_are_read_and_run_through_again(tmp_path: Path) -> None:
+def test_usage_series_are_read_and_repeated(tmp_path: Path) -> None:
     path = tmp_path / "use.csv"
     path.write_text("series,time_s,cpu,memory\na,0,0.1,0.2\na,60,0.3,0.4\nb,5,1,1\nb,0,x,1\na,50,1,1\n")
     series, bad = read_series(path)
@@ -141,7 +141,7 @@ def test_series_are_read_and_run_through_again(tmp_path: Path) -> None:
         read_series(path)
 
 
-def test_outages_come_by_rate_or_from_a_list(tmp_path: Path) -> None:
+def test_outages_are_generated_by_rate_or_read_from_file(tmp_path: Path) -> None:
     drawn = by_rate(100, 86_400 * 30, 86_400 * 10, 3600, seed=1)
     assert 200 < len(drawn) < 400
     assert by_rate(101, 86_400 * 30, 86_400 * 10, 3600, seed=1)[:5] is not drawn

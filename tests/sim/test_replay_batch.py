@@ -20,24 +20,24 @@ SMALL = Path(__file__).with_name("lublin-400.swf")
 FIGURES = Path(__file__).with_name("lublin-400.txt")
 
 
-def busy_at_most(schedule: Schedule) -> int:
+def peak_busy(schedule: Schedule) -> int:
     """The most processors ever held at once; at one instant, ends count before starts."""
     changes = []
     for each in outcomes(schedule):
         if each.run_s > 0:
             changes += [(each.start_s, 1, each.need), (each.end_s, 0, -each.need)]
-    held = most = 0
+    held = peak = 0
     for _, _, need in sorted(changes):
         held += need
         assert held >= 0
-        most = max(most, held)
-    return most
+        peak = max(peak, held)
+    return peak
 
 
 @pytest.mark.parametrize("policy", PLANNERS)
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1 << 20), processors=st.sampled_from([1, 7, 64]), clairvoyant=st.booleans())
-def test_jobs_in_are_jobs_out_and_never_beyond_the_machine(
+def test_all_jobs_finish_and_never_exceed_machine_capacity(
     policy: str, seed: int, processors: int, clairvoyant: bool
 ) -> None:
     work = lublin(120, processors, seed, load=1.2)
@@ -46,12 +46,12 @@ def test_jobs_in_are_jobs_out_and_never_beyond_the_machine(
     assert schedule.complete
     assert [each.id for each in ended] == work.ids, f"seed {seed}"
     assert all(each.wait_s >= 0 for each in ended)
-    assert busy_at_most(schedule) <= processors, f"seed {seed}"
+    assert peak_busy(schedule) <= processors, f"seed {seed}"
     assert summarise(schedule).utilisation <= 1
 
 
 @pytest.mark.parametrize("policy", PLANNERS)
-def test_the_small_trace_gives_its_figures(policy: str) -> None:
+def test_small_trace_gives_expected_figures(policy: str) -> None:
     """The figures were worked out by the plain rules of the backfilling tests."""
     trace = read_swf(SMALL)
     result = summarise(replay_jobs(trace.workload, trace.processors, policy))
@@ -60,7 +60,7 @@ def test_the_small_trace_gives_its_figures(policy: str) -> None:
 
 
 @pytest.mark.parametrize("policy", PLANNERS)
-def test_the_same_trace_gives_the_same_bytes(policy: str) -> None:
+def test_same_trace_gives_identical_output(policy: str) -> None:
     written = []
     for _ in range(2):
         trace = read_swf(SMALL)
@@ -70,7 +70,7 @@ def test_the_same_trace_gives_the_same_bytes(policy: str) -> None:
     assert written[0] == written[1]
 
 
-def test_clairvoyance_plans_with_the_run_times() -> None:
+def test_clairvoyant_mode_plans_with_actual_run_times() -> None:
     trace = read_swf(SMALL)
     with_estimates = replay_jobs(trace.workload, trace.processors, "easy")
     trace.workload.estimate_s = trace.workload.run_s
@@ -80,7 +80,7 @@ def test_clairvoyance_plans_with_the_run_times() -> None:
     assert replay_jobs(trace.workload, trace.processors, "easy").starts_s != with_estimates.starts_s
 
 
-def test_a_replay_that_is_stopped_tells_of_the_jobs_that_had_ended() -> None:
+def test_interrupted_replay_reports_finished_jobs() -> None:
     work = lublin(2000, 64, 1)
     schedule = replay_jobs(work, 64, "easy", watch=lambda done, _now: done < 1000)
     ended = list(outcomes(schedule))
@@ -92,7 +92,7 @@ def test_a_replay_that_is_stopped_tells_of_the_jobs_that_had_ended() -> None:
     assert summarise(schedule).jobs + summarise(schedule).jobs_unfinished == 2000
 
 
-def test_an_unknown_policy_and_a_machine_too_small_are_refused() -> None:
+def test_unknown_policy_and_too_small_machine_are_rejected() -> None:
     work = lublin(50, 64, 1)
     with pytest.raises(BadValue, match="policy: best is not valid; one of fcfs, easy, sjbf, conservative, fofoca"):
         replay_jobs(work, 64, "best")
@@ -100,6 +100,6 @@ def test_an_unknown_policy_and_a_machine_too_small_are_refused() -> None:
         replay_jobs(work, 1, "easy")
 
 
-def test_nothing_to_replay_is_no_error() -> None:
+def test_empty_workload_is_not_an_error() -> None:
     result = summarise(replay_jobs(Workload("nothing"), 4, "conservative"))
     assert (result.jobs, result.utilisation, result.fairness) == (0, 0, 1)

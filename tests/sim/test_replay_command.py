@@ -22,7 +22,7 @@ def fofoca(*words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
-def test_json_is_one_document_with_the_promised_fields() -> None:
+def test_json_is_one_document_with_documented_fields() -> None:
     done = fofoca(SMALL, "--processors", 64, "--policy", "sjbf", "--json")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
@@ -30,7 +30,7 @@ def test_json_is_one_document_with_the_promised_fields() -> None:
     assert (result["jobs"], result["policy"], result["complete"]) == (400, "sjbf", True)
 
 
-def test_several_policies_come_side_by_side() -> None:
+def test_several_policies_are_shown_side_by_side() -> None:
     result = json.loads(fofoca(SMALL, "--policy", "easy", "--policy", "fcfs", "--json").stdout)
     assert [each["policy"] for each in result["runs"]] == ["easy", "fcfs"]
     assert all(each.keys() >= CONTRACT for each in result["runs"])
@@ -50,7 +50,7 @@ def test_files_are_written_for_each_policy(tmp_path: Path) -> None:
     assert len((tmp_path / "out-easy.csv").read_text().splitlines()) == 401
 
 
-def test_the_schedule_holds_the_waits_of_the_summary(tmp_path: Path) -> None:
+def test_schedule_file_has_same_waits_as_summary(tmp_path: Path) -> None:
     result = json.loads(fofoca(SMALL, "--schedule", tmp_path / "out.swf", "--json").stdout)
     rows = [row.split() for row in (tmp_path / "out.swf").read_text().splitlines() if not row.startswith(";")]
     assert all(len(row) == 18 for row in rows)
@@ -71,7 +71,7 @@ def test_the_schedule_holds_the_waits_of_the_summary(tmp_path: Path) -> None:
         ((__file__, "--strict"), "test_replay_command.py:1: "),
     ],
 )
-def test_bad_input_is_one_clear_line_and_exit_code_2(words: tuple[object, ...], why: str) -> None:
+def test_bad_input_prints_one_line_and_exits_with_code_2(words: tuple[object, ...], why: str) -> None:
     done = fofoca(*words)
     assert done.returncode == 2
     assert done.stdout == ""
@@ -83,14 +83,14 @@ def test_bad_input_is_one_clear_line_and_exit_code_2(words: tuple[object, ...], 
 @pytest.fixture
 def lists(tmp_path: Path) -> tuple[Path, Path]:
     nodes, pods = tmp_path / "nodes.csv", tmp_path / "pods.csv"
-    rows = "".join(f"n{place},16000,65536,4,T4\n" for place in range(10))
+    rows = "".join(f"n{index},16000,65536,4,T4\n" for index in range(10))
     nodes.write_text("sn,cpu_milli,memory_mib,gpu,model\n" + rows)
-    rows = "".join(f"p{place},1000,1024,1,{300 + place % 8 * 100},\n" for place in range(40))
+    rows = "".join(f"p{index},1000,1024,1,{300 + index % 8 * 100},\n" for index in range(40))
     pods.write_text("name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n" + rows)
     return nodes, pods
 
 
-def test_arrivals_on_nodes_tell_what_was_allocated(lists: tuple[Path, Path], tmp_path: Path) -> None:
+def test_node_replay_reports_allocated_fraction(lists: tuple[Path, Path], tmp_path: Path) -> None:
     page = tmp_path / "out.html"
     done = fofoca(
         "--nodes", lists[0], "--pods", lists[1], "--policy", "best-fit", "--policy", "spread", "--seeds", 2,
@@ -105,8 +105,8 @@ def test_arrivals_on_nodes_tell_what_was_allocated(lists: tuple[Path, Path], tmp
     assert "allocated_fraction" in fofoca("--nodes", lists[0], "--pods", lists[1]).stdout
 
 
-def test_options_of_the_other_kind_of_trace_are_refused(lists: tuple[Path, Path]) -> None:
-    for words, why in (
+def test_options_for_other_trace_kind_are_rejected(lists: tuple[Path, Path]) -> None:
+    for words, expected_error in (
         (("--nodes", lists[0]), "--pods: says what arrives, and is missing"),
         (("--nodes", lists[0], "--usage", "nowhere"), "--usage: 'nowhere' is no folder of recorded machines"),
         (("--overcommit", "auto", "--usage", "."), "--overcommit: needs nodes: add --cluster CLUSTER.toml"),
@@ -120,10 +120,10 @@ def test_options_of_the_other_kind_of_trace_are_refused(lists: tuple[Path, Path]
     ):
         done = fofoca(*words)
         assert (done.returncode, done.stdout) == (2, "")
-        assert why in done.stderr
+        assert expected_error in done.stderr
 
 
-def test_bad_lines_are_named_and_the_rest_is_replayed(tmp_path: Path) -> None:
+def test_bad_lines_are_reported_and_rest_is_replayed(tmp_path: Path) -> None:
     trace = tmp_path / "damaged.swf"
     trace.write_text(SMALL.read_text() + "401 torn\n")
     done = fofoca(trace, "--json")
@@ -133,7 +133,7 @@ def test_bad_lines_are_named_and_the_rest_is_replayed(tmp_path: Path) -> None:
     assert result["first_bad_lines"] == [{"line": number, "why": "2 fields; a job has 18"}]
 
 
-def test_progress_is_shown_on_a_terminal_and_an_interrupt_gives_the_results_so_far(tmp_path: Path) -> None:
+def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_path: Path) -> None:
     """A trace that conservative backfilling chews on for long: all jobs at once, none alike."""
     trace = tmp_path / "long.swf"
     shapes = ((job, 500 + job * 7 % 9000, 1 + job % 60) for job in range(30_000))

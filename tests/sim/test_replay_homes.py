@@ -27,17 +27,17 @@ def small() -> Workload:
     return work
 
 
-def test_jobs_of_a_lost_host_start_again_where_there_is_room() -> None:
+def test_jobs_of_failed_host_restart_when_capacity_is_free() -> None:
     """Job 2 has a rank on n4, which is down from 100 to 400: it starts again when n4 is back."""
-    setting = ManyHomesConfig(homes=2, home_first=1)
-    calm = replay_homes(small(), 4, setting)
+    config = ManyHomesConfig(homes=2, home_first=1)
+    calm = replay_homes(small(), 4, config)
     hit = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, outages=(Outage(3, 100.0, 400.0),)))
     assert [round(at_s or 0) for at_s in calm.starts_s] == [0, 10, 500, 510]
     assert hit.policy == "easy, 2 homes, 1 failure"
     assert [round(at_s or 0) for at_s in hit.starts_s] == [0, 401, 500, 901]
 
 
-def test_one_planner_and_the_agents_make_the_same_schedule() -> None:
+def test_central_planner_and_agents_produce_same_schedule() -> None:
     """docs/simulation.md says so: who plans with the fast planner gets what the agents would do."""
     work = lublin(jobs=1_000, processors=16, seed=5, load=0.8)
     agents = replay_homes(work, 16, ManyHomesConfig(homes=1)).starts_s
@@ -46,7 +46,7 @@ def test_one_planner_and_the_agents_make_the_same_schedule() -> None:
     assert agents == pytest.approx(planner, abs=2), "seconds of the trace, which runs for months"
 
 
-def test_fifteen_hundred_nodes_run_the_jobs_of_homes_whose_numbers_have_three_digits_and_four() -> None:
+def test_1500_nodes_run_jobs_of_homes_with_three_and_four_digit_numbers() -> None:
     work = Workload("small")
     for number in range(10):
         work.append(Job(number + 1, number, 50, 60, 1, 1))
@@ -59,33 +59,33 @@ def test_fifteen_hundred_nodes_run_the_jobs_of_homes_whose_numbers_have_three_di
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_every_job_runs_and_the_same_seed_gives_the_same_starts(seed: int) -> None:
+def test_every_job_runs_and_same_seed_gives_same_starts(seed: int) -> None:
     work = lublin(jobs=40, processors=8, seed=seed, load=0.6)
     outages = tuple(by_rate(8, work.submit_s[-1], 20_000, 600, seed))
-    setting = ManyHomesConfig(homes=2, loss=0.05, seed=seed, outages=outages)
-    first = replay_homes(work, 8, setting)
+    config = ManyHomesConfig(homes=2, loss=0.05, seed=seed, outages=outages)
+    first = replay_homes(work, 8, config)
     assert len(outages) > 3, f"seed {seed}"
     assert first.complete, f"seed {seed}"
     assert None not in first.starts_s, f"seed {seed}"
-    assert replay_homes(work, 8, setting).starts_s == first.starts_s, f"seed {seed}"
+    assert replay_homes(work, 8, config).starts_s == first.starts_s, f"seed {seed}"
 
 
-def test_a_replay_can_be_ended_after_the_last_submission_too() -> None:
-    told = []
+def test_replay_can_be_stopped_after_last_submission() -> None:
+    progress = []
 
     def watch(done: int, _now_s: float) -> bool:
-        told.append(done)
+        progress.append(done)
         return done < 4
 
     run = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1), watch)
     assert not run.complete
-    assert told == [0, 1, 2, 3, 4]
+    assert progress == [0, 1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(
     ("lost", "homes"), [((0, 1, 2), 2), ((7, 8, 9), 2), ((0, 1, 2, 3, 4, 5), 3)], ids=["leaders", "homes", "most"]
 )
-def test_whoever_is_left_leads_the_queue_and_takes_jobs(lost: tuple[int, ...], homes: int) -> None:
+def test_surviving_nodes_lead_queue_and_accept_jobs(lost: tuple[int, ...], homes: int) -> None:
     """Nodes fail for good in an idle hour; what is submitted later starts at once on the others."""
     work = Workload("later")
     for number in range(6):
@@ -95,7 +95,7 @@ def test_whoever_is_left_leads_the_queue_and_takes_jobs(lost: tuple[int, ...], h
     assert run.starts_s == pytest.approx(work.submit_s, abs=1)
 
 
-def test_failures_of_a_trace_come_by_list_with_homes_and_without(tmp_path: Path) -> None:
+def test_failure_list_applies_with_and_without_homes(tmp_path: Path) -> None:
     trace, failures = tmp_path / "trace.swf", tmp_path / "failures.csv"
     trace.write_text("; MaxProcs: 2\n" + "".join(f"{n} 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n" for n in (1, 2)))
     failures.write_text("node,down_s,up_s\nn1,20,200\n")
@@ -105,7 +105,7 @@ def test_failures_of_a_trace_come_by_list_with_homes_and_without(tmp_path: Path)
         assert json.loads(done.output)["max_wait_s"] == pytest.approx(50, abs=2), done.output
 
 
-def test_real_gossip_finds_out_by_itself_who_is_lost_and_back() -> None:
+def test_real_gossip_detects_failed_and_returning_node() -> None:
     """The same jobs start as with modelled gossip, and n4, lost at 100 s, is used again once it is back at 400 s."""
     outages = (Outage(3, 100.0, 400.0),)
     modelled = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1))
@@ -124,11 +124,11 @@ def test_real_gossip_finds_out_by_itself_who_is_lost_and_back() -> None:
     ), "same seed, same run"
 
 
-def test_a_compressed_trace_comes_out_in_its_own_times() -> None:
+def test_accelerated_replay_reports_original_trace_times() -> None:
     calm = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1))
-    pressed = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, faster=10.0))
-    assert pressed.starts_s == pytest.approx(calm.starts_s, abs=10)
-    assert max(each.end_s for each in pressed.ran) == pytest.approx(1010, abs=20)
+    accelerated = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, faster=10.0))
+    assert accelerated.starts_s == pytest.approx(calm.starts_s, abs=10)
+    assert max(each.end_s for each in accelerated.ran) == pytest.approx(1010, abs=20)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_a_compressed_trace_comes_out_in_its_own_times() -> None:
         (["--homes", "1", "--faster", "0"], "faster: 0.0 is not valid"),
     ],
 )
-def test_what_belongs_to_homes_is_not_ignored_without_them(tmp_path: Path, words: list[str], message: str) -> None:
+def test_homes_options_are_validated_and_require_homes(tmp_path: Path, words: list[str], message: str) -> None:
     trace = tmp_path / "trace.swf"
     trace.write_text("; MaxProcs: 2\n1 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n")
     refused = CliRunner().invoke(run, [str(trace), *words])

@@ -19,9 +19,11 @@ from sim.replay.tasks import Visit, inflate, place, visit, write_csv
 from sim.traces.openb import read_nodes, read_pods, read_visits
 
 ROOT = Path(__file__).parents[2]
-FOLDER = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces") / "openb"
-NODES, PODS = FOLDER / "openb_node_list_gpu_node.csv", FOLDER / "openb_pod_list_default.csv"
-published = pytest.mark.skipif(not PODS.exists(), reason=f"no {PODS.name} in {FOLDER}; FOFOCA_TRACES names its parent")
+TRACE_DIR = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces") / "openb"
+NODES, PODS = TRACE_DIR / "openb_node_list_gpu_node.csv", TRACE_DIR / "openb_pod_list_default.csv"
+published = pytest.mark.skipif(
+    not PODS.exists(), reason=f"no {PODS.name} in {TRACE_DIR}; FOFOCA_TRACES names its parent"
+)
 
 
 @published
@@ -36,7 +38,7 @@ published = pytest.mark.skipif(not PODS.exists(), reason=f"no {PODS.name} in {FO
         ("fragmentation", 95.39),
     ],
 )
-def test_openb_allocates_what_was_published(policy: str, per_cent: float) -> None:
+def test_openb_allocation_matches_published_figures(policy: str, per_cent: float) -> None:
     specs, pods = read_nodes(NODES)[0], read_pods(PODS)[0]
     runs = [place(specs, inflate(pods, specs, 130, seed), policy, seed) for seed in range(2)]
     assert 100 * sum(run.allocated_fraction for run in runs) / 2 == pytest.approx(per_cent, abs=1)
@@ -45,8 +47,8 @@ def test_openb_allocates_what_was_published(policy: str, per_cent: float) -> Non
 def cluster(seed: int) -> tuple[list[NodeSpec], list[Demand]]:
     rng = random.Random(seed)
     specs = [
-        NodeSpec(f"n{place}", rng.choice((8000, 32_000)), 65_536, rng.choice((0, 1, 4)), rng.choice(("T4", "G2")))
-        for place in range(20)
+        NodeSpec(f"n{index}", rng.choice((8000, 32_000)), 65_536, rng.choice((0, 1, 4)), rng.choice(("T4", "G2")))
+        for index in range(20)
     ]
     pods = [
         Demand(rng.choice((1000, 4000)), rng.choice((1024, 30_000)), *need, rng.choice(((), (), ("T4",))))
@@ -68,7 +70,7 @@ def test_every_pod_is_placed_or_refused_and_no_node_is_overfull(policy: str, see
 
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("seed", range(4))
-def test_kept_scores_choose_what_a_look_at_every_node_would(policy: str, seed: int) -> None:
+def test_cached_scores_choose_same_node_as_full_scan(policy: str, seed: int) -> None:
     """A policy that draws among equals is compared by what it could have drawn."""
     specs, pods = cluster(seed)
     arrivals = inflate(pods, specs, 150, seed)
@@ -77,12 +79,12 @@ def test_kept_scores_choose_what_a_look_at_every_node_would(policy: str, seed: i
     ties = random.Random(f"ties {seed}")
     placed = 0
     for demand in arrivals:
-        scored = [(judge.score(node, demand), -place) for place, node in enumerate(nodes) if node.fits(demand)]
+        scored = [(judge.score(node, demand), -index) for index, node in enumerate(nodes) if node.fits(demand)]
         if not scored:
             continue
         best = max(scored)[0]
-        equal = sorted(-place for score, place in scored if score == best)
-        node = nodes[ties.choice(equal) if judge.drawn else equal[0]]
+        equal = sorted(-index for score, index in scored if score == best)
+        node = nodes[ties.choice(equal) if judge.random_ties else equal[0]]
         chosen = judge.devices(node, demand)
         assert len(set(chosen)) == demand.gpus
         node.take(demand, chosen)
@@ -94,7 +96,7 @@ def test_kept_scores_choose_what_a_look_at_every_node_would(policy: str, seed: i
     assert result.allocated.cpu == pytest.approx(1 - used), f"seed {seed}"
 
 
-def test_the_same_seed_gives_the_same_arrivals_and_the_same_run() -> None:
+def test_same_seed_gives_same_arrivals_and_run() -> None:
     specs, pods = cluster(1)
     assert inflate(pods, specs, 130, 5) == inflate(pods, specs, 130, 5)
     assert inflate(pods, specs, 130, 5) != inflate(pods, specs, 130, 6)
@@ -103,21 +105,21 @@ def test_the_same_seed_gives_the_same_arrivals_and_the_same_run() -> None:
     )
 
 
-def test_a_cluster_without_gpus_is_measured_by_its_cpu() -> None:
+def test_cluster_without_gpus_is_measured_by_cpu() -> None:
     specs = [NodeSpec("a", 4000, 100), NodeSpec("b", 4000, 100)]
     result = place(specs, inflate([Demand(1000, 10)], specs, 75, 1), "best-fit")
     assert (result.placed, result.allocated_fraction, result.nodes_used) == (6, 0.75, 2)
 
 
-def test_spread_uses_all_nodes_and_best_fit_few() -> None:
-    specs = [NodeSpec(str(place), 8000, 1000, 4, "T4") for place in range(10)]
+def test_spread_uses_all_nodes_and_best_fit_uses_few() -> None:
+    specs = [NodeSpec(str(index), 8000, 1000, 4, "T4") for index in range(10)]
     pods = [Demand(1000, 10, 1, 500)] * 10
     used = {policy: place(specs, pods, policy).nodes_used for policy in ("spread", "best-fit")}
     assert used == {"spread": 10, "best-fit": 2}
 
 
-def test_clustering_keeps_kinds_apart_while_idle_nodes_are_left() -> None:
-    specs = [NodeSpec(str(place), 64_000, 1000, 4, "T4") for place in range(3)]
+def test_clustering_separates_task_kinds_while_idle_nodes_remain() -> None:
+    specs = [NodeSpec(str(index), 64_000, 1000, 4, "T4") for index in range(3)]
     share, whole = Demand(1000, 10, 1, 500), Demand(1000, 10, 1, 1000)
     tasks = place(
         specs, [share, whole, share, whole, Demand(1000, 10, 4, 1000), whole], "clustering", landed=True
@@ -127,60 +129,60 @@ def test_clustering_keeps_kinds_apart_while_idle_nodes_are_left() -> None:
     assert [each.node for each in shut] == ["0", "1", "1"]
 
 
-def test_packing_opens_a_device_and_a_node_only_when_it_must() -> None:
+def test_packing_uses_new_device_or_node_only_when_necessary() -> None:
     specs = [NodeSpec("large", 64_000, 1000, 8, "T4"), NodeSpec("small", 64_000, 1000, 2, "T4")]
     arrivals = [Demand(1000, 10, 1, milli) for milli in (600, 600, 400, 1000)]
     tasks = place(specs, arrivals, "packing", landed=True).tasks
     assert [each.node for each in tasks] == ["small", "small", "small", "large"]
 
 
-def test_a_pod_goes_only_where_its_model_is() -> None:
+def test_pod_is_placed_only_on_its_gpu_model() -> None:
     specs = [NodeSpec("a", 8000, 1000, 1, "T4"), NodeSpec("b", 8000, 1000, 1, "G2")]
     result = place(specs, [Demand(1000, 10, 1, 1000, ("G2", "G3"))] * 2, "best-fit")
     assert result.fill == [("a", 0.0), ("b", 1.0)]
 
 
-def test_a_gpu_share_comes_from_one_device() -> None:
+def test_gpu_share_comes_from_one_device() -> None:
     specs = [NodeSpec("a", 8000, 1000, 2, "T4")]
     pods = [Demand(100, 10, 1, 600)] * 3
     assert place(specs, pods, "best-fit").placed == 2
 
 
 @pytest.mark.parametrize("policy", ["best-fit", "spread"])
-def test_the_index_places_as_a_look_at_every_node_would(policy: str) -> None:
+def test_index_places_like_full_scan(policy: str) -> None:
     rng = random.Random(3)
-    specs = [NodeSpec(str(place), *rng.choice(((8000, 4096), (16_000, 32_768)))) for place in range(30)]
+    specs = [NodeSpec(str(index), *rng.choice(((8000, 4096), (16_000, 32_768)))) for index in range(30)]
     fleet = make_fleet(specs, [], policy, 0)
     nodes = [Node(spec) for spec in specs]
     held: list[tuple[Demand, tuple[int, list[int]]]] = []
     for _ in range(600):
         if held and rng.random() < 0.4:
-            demand, where = held.pop(rng.randrange(len(held)))
-            fleet.leave(demand, where)
-            nodes[where[0]].give_back(demand, where[1])
+            demand, placement = held.pop(rng.randrange(len(held)))
+            fleet.release(demand, placement)
+            nodes[placement[0]].release(demand, placement[1])
             continue
         demand = Demand(rng.choice((250, 1000, 3000)), rng.choice((128, 1024, 5000)))
 
-        def left(place: int, demand: Demand = demand) -> float:
-            node = nodes[place]
+        def left(index: int, demand: Demand = demand) -> float:
+            node = nodes[index]
             cpu = (node.cpu_milli - demand.cpu_milli) / node.spec.cpu_milli
             return cpu + (node.memory_mib - demand.memory_mib) / node.spec.memory_mib
 
-        fits = [place for place, node in enumerate(nodes) if node.fits(demand)]
-        where = fleet.place(demand)
-        assert (where is None) == (not fits)
-        if where is not None:
+        fits = [index for index, node in enumerate(nodes) if node.fits(demand)]
+        placement = fleet.place(demand)
+        assert (placement is None) == (not fits)
+        if placement is not None:
             best = (min if policy == "best-fit" else max)(map(left, fits))
-            assert left(where[0]) == pytest.approx(best)
-            nodes[where[0]].take(demand, where[1])
-            held.append((demand, where))
+            assert left(placement[0]) == pytest.approx(best)
+            nodes[placement[0]].take(demand, placement[1])
+            held.append((demand, placement))
     assert [(node.cpu_milli, node.memory_mib) for node in fleet.nodes()] == [
         (node.cpu_milli, node.memory_mib) for node in nodes
     ]
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_what_leaves_makes_room_and_all_that_came_is_counted(policy: str) -> None:
+def test_departures_free_capacity_and_all_arrivals_are_counted(policy: str) -> None:
     specs, pods = cluster(4)
     rng = random.Random(4)
     visits = [Visit(at, at + rng.randrange(1, 40), rng.choice(pods)) for at in range(300)]
@@ -192,7 +194,7 @@ def test_what_leaves_makes_room_and_all_that_came_is_counted(policy: str) -> Non
     assert visit(specs, visits, policy, 4) == result
 
 
-def test_who_leaves_goes_before_who_comes() -> None:
+def test_departure_precedes_simultaneous_arrival() -> None:
     specs = [NodeSpec("a", 1000, 100)]
     visits = [Visit(at, at + 10, Demand(1000, 100)) for at in (0, 10, 20, 25)]
     result = visit(specs, visits, "best-fit")
@@ -209,13 +211,13 @@ def test_visits_are_read_with_their_times(tmp_path: Path) -> None:
     assert [line for line, _ in bad.first] == [4, 5, 6]
 
 
-def test_a_run_can_be_stopped() -> None:
+def test_run_can_be_stopped() -> None:
     specs, pods = cluster(1)
     result = place(specs, inflate(pods, specs, 500, 1), "best-fit", watch=lambda _done, _now: False)
     assert (result.complete, result.pods) == (False, 64)
 
 
-def test_wrong_parameters_are_named() -> None:
+def test_invalid_parameters_are_reported_by_name() -> None:
     specs, pods = cluster(1)
     with pytest.raises(BadValue, match="policy: tightest is not valid; one of best-fit, spread"):
         place(specs, pods, "tightest")
@@ -234,14 +236,14 @@ def test_wrong_parameters_are_named() -> None:
         ("sn,cpu_milli,memory_mib,gpu,model\nn1,some,5,0,\n", "no rows .1 bad lines"),
     ],
 )
-def test_what_is_no_node_list_is_refused(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_node_list_is_rejected(tmp_path: Path, text: str, why: str) -> None:
     path = tmp_path / "nodes.csv"
     path.write_text(text)
     with pytest.raises(BadTrace, match=why):
         read_nodes(path)
 
 
-def test_lists_without_gpus_need_no_columns_about_them(tmp_path: Path) -> None:
+def test_gpu_columns_are_optional(tmp_path: Path) -> None:
     nodes, pods = tmp_path / "nodes.csv", tmp_path / "pods.csv"
     nodes.write_text("sn,cpu_milli,memory_mib\nn1,8000,1024\n")
     pods.write_text("cpu_milli,memory_mib\n1000,64\n")
@@ -249,7 +251,7 @@ def test_lists_without_gpus_need_no_columns_about_them(tmp_path: Path) -> None:
     assert read_pods(pods)[0] == [Demand(1000, 64)]
 
 
-def test_bad_rows_are_counted_or_fatal(tmp_path: Path) -> None:
+def test_bad_rows_are_counted_or_fatal_in_strict_mode(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text(
         "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\na,1000,64,1,500,T4|G2\nb,1,1,1,2000,\nc,-1,1,,,\n"
@@ -265,7 +267,7 @@ def test_bad_rows_are_counted_or_fatal(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("gpus", [0, 2])
-def test_fragmentation_is_what_a_random_arrival_could_not_use_of_what_is_free(gpus: int) -> None:
+def test_fragmentation_is_free_capacity_unusable_by_random_arrival(gpus: int) -> None:
     rng = random.Random(gpus)
     specs = [NodeSpec(f"n{at}", 8000, 16_384, gpus) for at in range(6)]
     shares = ((1, 300), (1, 1000), (2, 1000)) if gpus else ((0, 0),)
@@ -301,7 +303,7 @@ def test_every_arrival_is_written_with_its_node(tmp_path: Path) -> None:
     assert rows == ["1,0.0,5.0,n1,1000,1,0,0", "2,1.0,,,1000,1,0,0", "3,6.0,9.0,n1,1000,1,0,0"]
 
 
-def test_a_nodes_name_stays_one_cell_and_is_no_formula() -> None:
+def test_node_name_is_quoted_and_escaped_against_csv_formulas() -> None:
     out = io.StringIO()
     write_csv(
         out, visit([NodeSpec('=1+1, "x"', 1000, 10)], [Visit(0.0, 5.0, Demand(1000, 1))], "best-fit", landed=True)

@@ -24,7 +24,7 @@ def work_of(*jobs: tuple[float, float, float, int]) -> Workload:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_a_failure_when_all_is_over_or_where_nobody_runs_changes_nothing(policy: str) -> None:
+def test_failure_after_last_job_or_on_unused_processor_changes_nothing(policy: str) -> None:
     work = lublin(jobs=300, processors=16, seed=3, load=0.9)
     calm = replay_jobs(work, 16, policy).starts_s
     assert replay_failing(work, 16, [Outage(0, 1e9, inf)], policy).starts_s == calm
@@ -35,7 +35,7 @@ def test_a_failure_when_all_is_over_or_where_nobody_runs_changes_nothing(policy:
         assert wider.starts_s == calm
 
 
-def test_a_lost_job_starts_again_at_its_old_place_in_the_line() -> None:
+def test_lost_job_is_requeued_at_its_old_position() -> None:
     """Jobs 1 and 2 fill the machine; n4 fails at 100 s with job 2, which starts before job 3 once n4 is back."""
     work = work_of((0, 500, 600, 2), (10, 500, 600, 2), (20, 500, 600, 2))
     hit = replay_failing(work, 4, [Outage(3, 100.0, 400.0)])
@@ -44,7 +44,7 @@ def test_a_lost_job_starts_again_at_its_old_place_in_the_line() -> None:
     assert sorted({(each.start_s, each.end_s) for each in hit.ran}) == [(0, 500), (10, 100), (400, 900), (500, 1000)]
 
 
-def test_who_needs_more_than_is_up_holds_nobody_up_and_may_never_start() -> None:
+def test_job_larger_than_remaining_machine_blocks_no_others() -> None:
     work = work_of((0, 10, 10, 4), (5, 10, 10, 1), (50, 10, 10, 4), (60, 10, 10, 3))
     for policy in POLICIES:
         assert replay_failing(work, 4, [Outage(0, 20.0, inf)], policy).starts_s == [0, 10, None, 60], policy
@@ -52,7 +52,7 @@ def test_who_needs_more_than_is_up_holds_nobody_up_and_may_never_start() -> None
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("policy", POLICIES)
-def test_no_processor_runs_two_jobs_at_once_or_any_while_it_is_down(seed: int, policy: str) -> None:
+def test_no_processor_runs_two_jobs_at_once_or_any_while_down(seed: int, policy: str) -> None:
     work = lublin(jobs=200, processors=12, seed=seed, load=0.9)
     outages = by_rate(12, work.submit_s[-1], 100_000, 20_000, seed)
     run = replay_failing(work, 12, outages, policy)
@@ -65,7 +65,7 @@ def test_no_processor_runs_two_jobs_at_once_or_any_while_it_is_down(seed: int, p
             assert not any(start_s < outage.up_s and outage.down_s < end_s for start_s, end_s in spans), f"seed {seed}"
 
 
-def test_the_agents_make_the_same_of_a_failure() -> None:
+def test_agents_handle_failure_like_central_planner() -> None:
     work = work_of(*((10.0 * number, 500, 600, 2) for number in range(4)))
     outages = (Outage(3, 100.0, 400.0),)
     agents = replay_homes(work, 4, ManyHomesConfig(homes=2, home_first=1, outages=outages))

@@ -13,11 +13,11 @@ from sim.results.measures import Summary, summarise
 from sim.traces.swf import read_swf
 
 ROOT = Path(__file__).parents[2]
-FOLDER = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces")
-TRACE = FOLDER / "KTH-SP2-1996-2-raw.swf.gz"
+TRACE_DIR = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces")
+TRACE = TRACE_DIR / "KTH-SP2-1996-2-raw.swf.gz"
 
 pytestmark = pytest.mark.skipif(
-    not TRACE.exists(), reason=f"no {TRACE.name} in {FOLDER} (FOFOCA_TRACES names the folder)"
+    not TRACE.exists(), reason=f"no {TRACE.name} in {TRACE_DIR} (FOFOCA_TRACES names the folder)"
 )
 
 
@@ -38,7 +38,7 @@ def summary(policy: str, clairvoyant: bool) -> Summary:
         ("conservative", False, "88.9973"),
     ],
 )
-def test_average_bounded_slowdown_is_the_published_one(policy: str, clairvoyant: bool, slowdown: str) -> None:
+def test_average_bounded_slowdown_matches_published_figure(policy: str, clairvoyant: bool, slowdown: str) -> None:
     result = summary(policy, clairvoyant)
     assert result.jobs == 28_481
     assert f"{result.avg_bounded_slowdown:.4f}" == slowdown
@@ -47,5 +47,5 @@ def test_average_bounded_slowdown_is_the_published_one(policy: str, clairvoyant:
 @pytest.mark.parametrize(
     ("policy", "wait"), [("fcfs", "353776.4091"), ("conservative", "7310.5512"), ("easy", "6836.8721")]
 )
-def test_mean_wait_is_the_published_one(policy: str, wait: str) -> None:
+def test_mean_wait_matches_published_figure(policy: str, wait: str) -> None:
     assert f"{summary(policy, False).mean_wait_s:.4f}" == wait

@@ -14,7 +14,7 @@ from sim.replay.jobs import replay_jobs
 from sim.traces.swf import read_swf
 
 
-class Plain(NamedTuple):
+class ReferenceJob(NamedTuple):
     id: int
     submit: int
     run: int
@@ -38,7 +38,7 @@ def odd_lines(seed: int, count: int = 60) -> list[str]:
     return lines
 
 
-def by_hand(lines: list[str], machine: int, strong: bool) -> list[Plain]:
+def reference_parse(lines: list[str], machine: int, strong: bool) -> list[ReferenceJob]:
     jobs = []
     for each in lines:
         f = [int(word) for word in each.split()]
@@ -54,11 +54,11 @@ def by_hand(lines: list[str], machine: int, strong: bool) -> list[Plain]:
             if run < 0 or need > machine:
                 continue
             estimate = max(run, limit)
-        jobs.append(Plain(f[0], submit, run, estimate, need))
+        jobs.append(ReferenceJob(f[0], submit, run, estimate, need))
     return sorted(jobs, key=lambda job: job.submit)
 
 
-def play(jobs: list[Plain], machine: int, policy: str, clairvoyant: bool) -> dict[int, int]:
+def reference_replay(jobs: list[ReferenceJob], machine: int, policy: str, clairvoyant: bool) -> dict[int, int]:
     """One event at a time, a whole pass after each; at one instant submissions, then ends in the order of starts.
 
     What has reached its estimated end when an event comes is free from then on.
@@ -67,19 +67,19 @@ def play(jobs: list[Plain], machine: int, policy: str, clairvoyant: bool) -> dic
     starts: dict[int, int] = {}
     due: set[int] = set()
 
-    def estimate(job: Plain) -> int:
+    def estimate(job: ReferenceJob) -> int:
         return job.run if clairvoyant else job.estimate
 
-    def end(job: Plain) -> int:
+    def end(job: ReferenceJob) -> int:
         return starts[job.id] + estimate(job)
 
-    def free(moment: float) -> int:
-        return machine - sum(job.need for job in running if job.id not in due and end(job) > moment)
+    def free(time_s: float) -> int:
+        return machine - sum(job.need for job in running if job.id not in due and end(job) > time_s)
 
     def free_now() -> int:
         return free(-1)
 
-    def start(job: Plain, now: int) -> None:
+    def start(job: ReferenceJob, now: int) -> None:
         starts[job.id] = now
         waiting.remove(job)
         running.append(job)
@@ -109,11 +109,11 @@ def play(jobs: list[Plain], machine: int, policy: str, clairvoyant: bool) -> dic
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("strong", [False, True])
-def test_odd_traces_are_read_and_played_as_by_hand(seed: int, strong: bool, tmp_path: Path) -> None:
+def test_unusual_traces_are_read_and_replayed_like_reference(seed: int, strong: bool, tmp_path: Path) -> None:
     lines = odd_lines(seed)
     path = tmp_path / "odd.swf.gz"
     path.write_bytes(gzip.compress(("; MaxProcs: 8\r\n;\r\n" + "\r\n".join(lines) + "\r\n\r\n").encode()))
-    trace, expected = read_swf(path, strong=strong), by_hand(lines, 8, strong)
+    trace, expected = read_swf(path, strong=strong), reference_parse(lines, 8, strong)
     assert trace.bad.count == 0
     assert sum(trace.left_out.values()) + len(expected) == len(lines)
     work = trace.workload
@@ -121,11 +121,13 @@ def test_odd_traces_are_read_and_played_as_by_hand(seed: int, strong: bool, tmp_
     for policy in ("fcfs", "easy", "sjbf"):
         for clairvoyant in (False, True):
             schedule = replay_jobs(work, 8, policy, clairvoyant)
-            told = f"seed {seed}, {policy}, clairvoyant {clairvoyant}"
-            assert dict(zip(work.ids, schedule.starts_s, strict=True)) == play(expected, 8, policy, clairvoyant), told
+            context = f"seed {seed}, {policy}, clairvoyant {clairvoyant}"
+            assert dict(zip(work.ids, schedule.starts_s, strict=True)) == reference_replay(
+                expected, 8, policy, clairvoyant
+            ), context
 
 
-def test_a_job_of_no_time_starts_ends_and_holds_nobody_up(tmp_path: Path) -> None:
+def test_zero_length_job_runs_and_delays_no_other_job(tmp_path: Path) -> None:
     path = tmp_path / "x.swf"
     path.write_text("\n".join([line(1, 0, 0, 8, 8, 0), line(2, 0, 0, 8, 8, 0), line(3, 0, 5, 8, 8, 5)]))
     work = read_swf(path, processors=8).workload
@@ -133,7 +135,7 @@ def test_a_job_of_no_time_starts_ends_and_holds_nobody_up(tmp_path: Path) -> Non
         assert replay_jobs(work, 8, policy).starts_s == [0, 0, 0], policy
 
 
-def test_comments_between_jobs_and_spaces_around_fields_mean_nothing(tmp_path: Path) -> None:
+def test_comments_between_jobs_and_surrounding_spaces_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "x.swf"
     path.write_text(f"; MaxProcs: 4\n\n  {line(1, 0, 5, 2, 2, 5)}  \n; a note\n\t{line(2, 1, 5, 2, 2, 5)}\n;")
     trace = read_swf(path)
@@ -141,7 +143,7 @@ def test_comments_between_jobs_and_spaces_around_fields_mean_nothing(tmp_path: P
 
 
 @pytest.mark.parametrize("cut", [5, 100, -9])
-def test_a_gzip_that_is_cut_off_is_refused_in_one_line(cut: int, tmp_path: Path) -> None:
+def test_truncated_gzip_is_rejected_in_one_line(cut: int, tmp_path: Path) -> None:
     path = tmp_path / "x.swf.gz"
     rng = random.Random(1)
     text = "; MaxProcs: 4\n" + "\n".join(line(n, n, rng.randrange(9999), 1, 1, 9999) for n in range(200))

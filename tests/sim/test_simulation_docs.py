@@ -26,7 +26,7 @@ def test_examples_run(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     exec(EXAMPLES[number], {})
 
 
-def test_the_planners_example_says_what_happens() -> None:
+def test_planner_example_behaves_as_documented() -> None:
     from sim.replay.backfill import Easy
 
     planner = Easy(processors=100)
@@ -37,7 +37,7 @@ def test_the_planners_example_says_what_happens() -> None:
     assert list(planner.ended(100.0, job=1)) == [2]
 
 
-def test_every_policy_and_figure_is_on_the_page() -> None:
+def test_every_policy_and_figure_is_documented() -> None:
     for name in (*PLANNERS, *POLICIES):
         assert name in PAGE
     for name in ("avg_bounded_slowdown", "mean_wait_s", "max_wait_s", "makespan_s", "utilisation", "fairness"):
@@ -45,7 +45,7 @@ def test_every_policy_and_figure_is_on_the_page() -> None:
         assert name in Summary._fields
 
 
-def test_public_names_are_where_they_are_said_to_be() -> None:
+def test_public_names_are_importable_and_documented() -> None:
     for each in pkgutil.iter_modules(sim.__path__):
         importlib.import_module(f"sim.{each.name}")
     for name in sim.__all__:
@@ -56,11 +56,11 @@ def test_public_names_are_where_they_are_said_to_be() -> None:
         sim.nothing  # noqa: B018
 
 
-def test_the_tour_says_what_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tour_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     page = Path(__file__).parents[2] / "docs" / "simulation-tour.md"
     text = re.sub(r"```(pycon)?\n", "\n", page.read_text())
     tour = doctest.DocTestParser().get_doctest(text, {}, "the tour", str(page), 0)
-    told: list[str] = []
-    assert doctest.DocTestRunner().run(tour, out=told.append).failed == 0, "".join(told)
+    output: list[str] = []
+    assert doctest.DocTestRunner().run(tour, out=output.append).failed == 0, "".join(output)
     assert len(tour.examples) > 20

@@ -17,21 +17,21 @@ from sim.traces.batch import read_batch
 from sim.traces.history import read_tasks
 from sim.traces.openb import read_nodes, read_visits
 
-BEGAN_S = 1_770_000_000  # 2026-02-02 02:40:00 UTC
+START_UNIX_S = 1_770_000_000  # 2026-02-02 02:40:00 UTC
 JOBS = [Job(71, 0, 1800, 3600, 8, 1), Job(72, 600, 90_000, 172_800, 12, 2)]
 """The first starts after 5 s, the second when that has ended."""
 
 
 def pbs(at_s: int, kind: str, job: int, more: str = "") -> str:
     hosts = {71: "a/0*8", 72: "a/0*8+b/1*4"}[job]
-    rest = f"user=u{job} ctime={BEGAN_S + (job - 71) * 600} start={at_s} exec_host={hosts} {more}"
+    rest = f"user=u{job} ctime={START_UNIX_S + (job - 71) * 600} start={at_s} exec_host={hosts} {more}"
     return f"02/02/2026 03:00:00;{kind};{job}.head;{rest}\n"
 
 
 PBS = (
-    pbs(BEGAN_S + 5, "S", 71)
-    + pbs(BEGAN_S + 5, "E", 71, f"Resource_List.walltime=01:00:00 end={BEGAN_S + 1805}")
-    + pbs(BEGAN_S + 1805, "E", 72, f"Resource_List.walltime=48:00:00 end={BEGAN_S + 91_805}")
+    pbs(START_UNIX_S + 5, "S", 71)
+    + pbs(START_UNIX_S + 5, "E", 71, f"Resource_List.walltime=01:00:00 end={START_UNIX_S + 1805}")
+    + pbs(START_UNIX_S + 1805, "E", 72, f"Resource_List.walltime=48:00:00 end={START_UNIX_S + 91_805}")
 )
 TORQUE = PBS.replace("a/0*8+b/1*4", "a/0-7+b/0,1,2+b/3").replace("a/0*8", "+".join(f"a/{n}" for n in range(8)))
 
@@ -47,8 +47,8 @@ def lsf(job: int, submit_s: int, start_s: int, end_s: int, slots: int, limit_s: 
     return f'{head} 0 {hosts} 64 60.0 "name" "run it" {used} {rest} 0\n'
 
 
-LSF = lsf(71, BEGAN_S, BEGAN_S + 5, BEGAN_S + 1805, 8, 3600) + lsf(
-    72, BEGAN_S + 600, BEGAN_S + 1805, BEGAN_S + 91_805, 12, 172_800
+LSF = lsf(71, START_UNIX_S, START_UNIX_S + 5, START_UNIX_S + 1805, 8, 3600) + lsf(
+    72, START_UNIX_S + 600, START_UNIX_S + 1805, START_UNIX_S + 91_805, 12, 172_800
 )
 
 
@@ -61,8 +61,8 @@ def slurm_job(number: int, submit_s: int, start_s: int, ran_s: int, cpus: int, l
 
 def slurm_json(new: bool) -> str:
     jobs = [
-        slurm_job(71, BEGAN_S, BEGAN_S + 5, 1800, 8, 60, new),
-        slurm_job(72, BEGAN_S + 600, BEGAN_S + 1805, 90_000, 12, 2880, new),
+        slurm_job(71, START_UNIX_S, START_UNIX_S + 5, 1800, 8, 60, new),
+        slurm_job(72, START_UNIX_S + 600, START_UNIX_S + 1805, 90_000, 12, 2880, new),
     ]
     return json.dumps({"meta": {}, "jobs": jobs})
 
@@ -90,7 +90,7 @@ JobID             User              Submit               Start    Elapsed  Timel
     ],
     ids=["PBS", "Torque", "LSF", "sacct --json", "older --json", "plain sacct", "joined dumps", "joined logs"],
 )
-def test_every_schedulers_accounting_is_read(text: str, tmp_path: Path) -> None:
+def test_accounting_of_every_scheduler_is_read(text: str, tmp_path: Path) -> None:
     path = tmp_path / "accounting"
     path.write_text(text, newline="")
     trace = read_batch(path)
@@ -98,18 +98,18 @@ def test_every_schedulers_accounting_is_read(text: str, tmp_path: Path) -> None:
     assert (trace.processors, trace.bad.count) == (12, 0)
 
 
-def pbs_asking(more: str) -> str:
-    return pbs(BEGAN_S + 1805, "E", 72, f"account=p queue=normal end={BEGAN_S + 91_805} {more}")
+def pbs_with_resources(more: str) -> str:
+    return pbs(START_UNIX_S + 1805, "E", 72, f"account=p queue=normal end={START_UNIX_S + 91_805} {more}")
 
 
-def lsf_asking(usage: str) -> str:
-    return lsf(72, BEGAN_S, BEGAN_S + 5, BEGAN_S + 1805, 12, 3600, f"rusage[{usage}] span[ptile=8]")
+def lsf_with_resources(usage: str) -> str:
+    return lsf(72, START_UNIX_S, START_UNIX_S + 5, START_UNIX_S + 1805, 12, 3600, f"rusage[{usage}] span[ptile=8]")
 
 
-def slurm_json_asking() -> str:
+def slurm_json_with_resources() -> str:
     counts = (("cpu", "", 12), ("mem", "", 49_152), ("node", "", 2), ("gres", "gpu", 4), ("gres", "gpu:a100", 4))
     tres = {"allocated": [{"type": kind, "name": name, "count": count} for kind, name, count in counts]}
-    time = {"submission": BEGAN_S, "start": BEGAN_S, "elapsed": 60, "limit": 5}
+    time = {"submission": START_UNIX_S, "start": START_UNIX_S, "elapsed": 60, "limit": 5}
     job = {"job_id": 72, "user": "u72", "account": "p", "partition": "normal", "time": time, "tres": tres}
     return json.dumps({"jobs": [job]})
 
@@ -117,28 +117,28 @@ def slurm_json_asking() -> str:
 @pytest.mark.parametrize(
     "text",
     [
-        pbs_asking("Resource_List.mem=48gb Resource_List.ngpus=4"),
-        pbs_asking("Resource_List.mem=50331648kb exec_gpus=a-gpu/0+a-gpu/1+b-gpu/0-1"),
-        pbs_asking("Resource_List.pmem=4096mb Resource_List.nodes=1:ppn=8:gpus=3+b:ppn=4:gpus=1"),
-        lsf_asking("mem=24576.00:ngpus_physical=2.00"),
-        lsf_asking("mem=4G/task, ngpus_physical=4.00:/job || mem=1"),
-        slurm_json_asking(),
+        pbs_with_resources("Resource_List.mem=48gb Resource_List.ngpus=4"),
+        pbs_with_resources("Resource_List.mem=50331648kb exec_gpus=a-gpu/0+a-gpu/1+b-gpu/0-1"),
+        pbs_with_resources("Resource_List.pmem=4096mb Resource_List.nodes=1:ppn=8:gpus=3+b:ppn=4:gpus=1"),
+        lsf_with_resources("mem=24576.00:ngpus_physical=2.00"),
+        lsf_with_resources("mem=4G/task, ngpus_physical=4.00:/job || mem=1"),
+        slurm_json_with_resources(),
     ],
     ids=["PBS", "Torque", "Torque by processor", "LSF by host", "LSF by task and job", "sacct --json"],
 )
-def test_every_accounting_says_what_a_job_had_beside_processors(text: str, tmp_path: Path) -> None:
+def test_every_accounting_format_provides_memory_gpus_and_nodes(text: str, tmp_path: Path) -> None:
     (tmp_path / "accounting").write_text(text)
     assert read_batch(tmp_path / "accounting").details == {72: Details("u72", "p", "normal", 48 * 1024, 4, 2)}
 
 
-def test_what_lsf_leaves_to_its_configuration_is_said_to_be_assumed(tmp_path: Path) -> None:
-    (tmp_path / "lsb.acct").write_text(lsf_asking("mem=24576.00"))
-    said = " ".join(read_batch(tmp_path / "lsb.acct").bad.assumed)
-    assert "LSF_UNIT_FOR_LIMITS" in said
-    assert "RESOURCE_RESERVE_PER_TASK" in said
+def test_lsf_configuration_defaults_are_reported_as_assumptions(tmp_path: Path) -> None:
+    (tmp_path / "lsb.acct").write_text(lsf_with_resources("mem=24576.00"))
+    assumptions = " ".join(read_batch(tmp_path / "lsb.acct").bad.assumed)
+    assert "LSF_UNIT_FOR_LIMITS" in assumptions
+    assert "RESOURCE_RESERVE_PER_TASK" in assumptions
 
 
-def test_a_job_that_stands_in_two_months_counts_once_and_whole(tmp_path: Path) -> None:
+def test_job_in_two_monthly_dumps_counts_once_with_full_run_time(tmp_path: Path) -> None:
     head = "JobIDRaw|Submit|Start|ElapsedRaw|AllocCPUS|State\n"
     path = tmp_path / "two.txt"
     path.write_text(f"{head}7|0|10|500|4|RUNNING\n{head}7|0|10|900|4|COMPLETED\n8|600|910|60|4|COMPLETED\n")
@@ -147,7 +147,7 @@ def test_a_job_that_stands_in_two_months_counts_once_and_whole(tmp_path: Path) -
     assert (trace.processors, trace.left_out) == (4, {"they stand there twice": 1})
 
 
-def test_joined_histories_and_workloads_have_each_task_once(tmp_path: Path) -> None:
+def test_concatenated_histories_and_workloads_have_each_task_once(tmp_path: Path) -> None:
     history, swf = tmp_path / "history.csv", tmp_path / "joined.swf"
     month = "job,index,batch,submit_unix_s,start_unix_s,end_unix_s,run_s,limit_s,processors,owner,ran"
     month += ",cpu_milli,memory_bytes\n"
@@ -185,14 +185,14 @@ def sheet(form: Callable[[int, int], str], separator: str, cores: str) -> str:
     ],
     ids=["German", "American", "British", "short years", "ISO"],
 )
-def test_spreadsheets_write_dates_and_thousands_in_their_countrys_way(text: str, tmp_path: Path) -> None:
+def test_locale_specific_dates_and_thousands_separators_are_read(text: str, tmp_path: Path) -> None:
     (tmp_path / "jobs.csv").write_text(text)
     (tmp_path / "jobs.toml").write_text(MAPPING)
     trace = read_batch(tmp_path / "jobs.csv", mapping=str(tmp_path / "jobs.toml"))
     assert [(job.submit_s, job.run_s, job.need) for job in trace.workload] == [(0, 3600, 16), (691_200, 3600, 2048)]
 
 
-def test_a_point_that_may_part_thousands_is_refused_until_a_mapping_says_so(tmp_path: Path) -> None:
+def test_ambiguous_point_is_rejected_until_mapping_sets_decimal(tmp_path: Path) -> None:
     path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
     path.write_text("Submitted;Run;Cores\n05.02.2026;3.600;16\n05.02.2026;600;1.024\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}\n'
@@ -204,7 +204,7 @@ def test_a_point_that_may_part_thousands_is_refused_until_a_mapping_says_so(tmp_
     assert [(job.run_s, job.need) for job in jobs] == [(3600, 16), (600, 1024)]
 
 
-def test_a_date_that_nothing_settles_is_refused_until_its_form_is_said(tmp_path: Path) -> None:
+def test_ambiguous_date_is_rejected_until_mapping_sets_form(tmp_path: Path) -> None:
     path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
     path.write_text("Submitted,Run,Cores\n1/2/2026 0:00,60,1\n3/2/2026 0:00,60,1\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}'
@@ -241,15 +241,15 @@ NODE = {
 }
 
 
-def test_kubernetes_pods_and_nodes_are_read_as_kubectl_prints_them(tmp_path: Path) -> None:
+def test_kubernetes_pods_and_nodes_are_read_from_kubectl_output(tmp_path: Path) -> None:
     pods, nodes = tmp_path / "pods.json", tmp_path / "nodes.json"
     pods.write_text(json.dumps({"kind": "List", "items": [POD]}, indent=4))
     nodes.write_text(json.dumps(NODE))
-    assert read_visits(pods)[0] == [(BEGAN_S, BEGAN_S + 3600, Demand(4000, 1536, 2, 1000))]
+    assert read_visits(pods)[0] == [(START_UNIX_S, START_UNIX_S + 3600, Demand(4000, 1536, 2, 1000))]
     assert read_nodes(nodes)[0] == [NodeSpec("a", 7910, 32_012, 4, "A100")]
 
 
-def test_what_was_left_out_and_assumed_stands_on_the_page_and_much_of_it_ends_the_run(tmp_path: Path) -> None:
+def test_omissions_and_assumptions_are_reported_and_many_bad_rows_abort(tmp_path: Path) -> None:
     trace, mapping, report = tmp_path / "jobs.csv", tmp_path / "jobs.toml", tmp_path / "report.html"
     mapping.write_text(
         'submit = {column = "at", unit = "s"}\nrun = {column = "ran", unit = "s"}\nprocessors = {column = "gpus"}'
@@ -259,15 +259,15 @@ def test_what_was_left_out_and_assumed_stands_on_the_page_and_much_of_it_ends_th
     trace.write_text(f"at,ran,gpus\n{good}41,60,0\n42,0,1\n43,soon,1\n")
     done = CliRunner().invoke(run, words)
     assert done.exit_code == 0, done.output
-    for what in (
+    for note in (
         "all 40 jobs come without estimate or time limit: planners are told their true run times",
         "taken are 1 processors",
         "ran, but takes none of what is planned: 'gpus' is 0",
         "1 jobs (never ran)",
         "'soon' is no time",
     ):
-        assert what in done.stderr
-        assert what in report.read_text(encoding="utf-8")
+        assert note in done.stderr
+        assert note in report.read_text(encoding="utf-8")
     trace.write_text(f"at,ran,gpus\n{good}" + "44,long,1\n" * 9)
     refused = CliRunner().invoke(run, words)
     assert "9 of 49 rows can't be read, so the others say little" in str(refused.exception)

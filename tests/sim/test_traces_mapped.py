@@ -28,26 +28,26 @@ memory = {column = "memory", unit = "GiB", scale = 256}
 """
 
 
-def mapping(folder: Path, text: str) -> Mapping:
-    path = folder / "mapping.toml"
+def mapping(directory: Path, text: str) -> Mapping:
+    path = directory / "mapping.toml"
     path.write_text(text)
     return read_mapping(path)
 
 
-def table(folder: Path, text: str) -> Path:
-    path = folder / "trace.csv"
+def table(directory: Path, text: str) -> Path:
+    path = directory / "trace.csv"
     path.write_text(text)
     return path
 
 
-def test_a_table_without_names_is_read_by_places(tmp_path: Path) -> None:
+def test_table_without_header_is_read_by_column_position(tmp_path: Path) -> None:
     rows = "v1,s,d,600,1200,1,1,1,Interactive,4,32\nv2,s,d,0,,1,1,1,Unknown,>24,>64\nv3,s,d,9,3,1,1,1,U,2,4\nshort\n"
     visits, bad = read_visits(table(tmp_path, rows), mapping(tmp_path, AZURE))
     assert visits == [Visit(0, inf, Demand(30_000, 71_680)), Visit(600, 1200, Demand(4000, 32_768))]
     assert [line for line, _ in bad.first] == [3, 4]
 
 
-def test_events_are_paired_by_their_ids_and_shares_are_scaled(tmp_path: Path) -> None:
+def test_events_are_paired_by_id_and_shares_are_scaled(tmp_path: Path) -> None:
     rows = (
         "time,type,collection_id,instance_index,cpus,memory\n"
         "1000000,0,1,0,0.5,0.25\n2000000,0,1,1,0.25,0.5\n3000000,5,1,0,,\n3500000,9,1,1,,\n4000000,4,7,7,,\n"
@@ -57,7 +57,7 @@ def test_events_are_paired_by_their_ids_and_shares_are_scaled(tmp_path: Path) ->
     assert bad.count == 0
 
 
-def test_examples_of_mappings_read_what_they_are_for() -> None:
+def test_example_mappings_read_their_trace_formats() -> None:
     """Rows as the published formats have them: restarts, updates, missing amounts, ends after the trace, buckets."""
     names = "google-2011", "google-2019", "azure-2017", "azure-2019", "alibaba-2018"
     examples = {name: _example(name) for name in names}
@@ -97,13 +97,13 @@ def _example(name: str) -> tuple[list[Visit], list[tuple[int, str]]]:
     return [visit._replace(arrive_s=pytest.approx(visit.arrive_s)) for visit in visits], bad.first
 
 
-def test_per_cent_of_memory_need_to_know_of_how_much(tmp_path: Path) -> None:
+def test_memory_in_percent_requires_scale(tmp_path: Path) -> None:
     text = 'arrive = {column = "a"}\ncpu = {column = "c"}\nmemory = {column = "m", unit = "percent"}\n'
     with pytest.raises(BadTrace, match="memory: scale: is needed with percent: how many GiB are 100 %"):
         mapping(tmp_path, text)
 
 
-def test_amounts_that_are_missing_or_absurd_are_bad_lines_with_their_numbers(tmp_path: Path) -> None:
+def test_missing_or_absurd_amounts_are_bad_lines_with_line_numbers(tmp_path: Path) -> None:
     rows = "when,who,vcpu,ram,gpu\n1,a,2,4,\n2,b,,4,1\n3,c,1,,1\n4,d,1e300,1,1\n,e,1,1,1\n"
     text = """arrive = {column = "when"}
 cpu = {column = "vcpu"}
@@ -128,7 +128,7 @@ processors = {column = "vcpu"}
     )
 
 
-def test_batch_jobs_have_run_times_and_rows_can_be_kept_by_a_column(tmp_path: Path) -> None:
+def test_batch_jobs_have_run_times_and_rows_can_be_filtered_by_column(tmp_path: Path) -> None:
     text = """submit = {column = "when", unit = "date"}
 run = {column = "took", unit = "min"}
 processors = {column = "cores"}
@@ -159,17 +159,17 @@ keep = {column = "queue", values = ["batch"]}
         ("event = {column = 1, arrive = [], leave = []}\ntime = {column = 1}\ncpu = {column = 1}\n", "id: is needed"),
     ],
 )
-def test_a_wrong_mapping_is_refused_with_its_reason(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_mapping_is_rejected_with_reason(tmp_path: Path, text: str, why: str) -> None:
     with pytest.raises(BadTrace, match=why):
         mapping(tmp_path, text)
 
 
-def test_a_column_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_column_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BadTrace, match="no column 'time'"):
         read_visits(table(tmp_path, "a,b\n1,2\n"), mapping(tmp_path, GOOGLE))
 
 
-def test_amounts_may_have_their_units_in_the_cells(tmp_path: Path) -> None:
+def test_cells_may_include_units(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text("from,to,cpu,memory\n0 s,10 min,500m,4Gi\n0,1h,50%,512 MB\n")
     columns = Mapping(arrive=Column("from"), leave=Column("to"), cpu=Column("cpu"), memory=Column("memory"))

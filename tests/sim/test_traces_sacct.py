@@ -24,13 +24,13 @@ DUMP = HEADER + (
 )
 
 
-def write(folder: Path, text: str) -> Path:
-    path = folder / "dump.txt"
+def write(directory: Path, text: str) -> Path:
+    path = directory / "dump.txt"
     path.write_text(text)
     return path
 
 
-def test_ids_that_pandas_saved_as_decimal_numbers_are_jobs_and_names_are_composed(tmp_path: Path) -> None:
+def test_float_ids_from_pandas_are_read_and_names_are_normalized(tmp_path: Path) -> None:
     path = tmp_path / "dump.csv"
     head = "JobIDRaw,User,Submit,ElapsedRaw,AllocCPUS,AllocTRES\n"
     tres = '"billing=8,cpu=8,gres/gpu:a100=2,gres/gpu=2,mem=12.50G,node=2"'
@@ -43,7 +43,7 @@ def test_ids_that_pandas_saved_as_decimal_numbers_are_jobs_and_names_are_compose
     assert "all its job ids end in .0" in trace.bad.assumed[0]
 
 
-def test_jobs_that_ran_are_taken_and_the_rest_is_counted(tmp_path: Path) -> None:
+def test_jobs_that_ran_are_read_and_others_are_counted(tmp_path: Path) -> None:
     trace = read_sacct(write(tmp_path, DUMP))
     assert [tuple(job) for job in trace.workload] == [
         (101, 0, 3600, 7200, 8, 1),
@@ -55,13 +55,13 @@ def test_jobs_that_ran_are_taken_and_the_rest_is_counted(tmp_path: Path) -> None
     assert [line for line, _ in trace.bad.first] == [6, 8]
 
 
-def test_raw_columns_count_in_seconds_and_minutes(tmp_path: Path) -> None:
+def test_raw_columns_are_in_seconds_and_minutes(tmp_path: Path) -> None:
     text = "JobIDRaw|Submit|ElapsedRaw|TimelimitRaw|NCPUS|\n7|1700000000|90|2|16|\n"
     (job,) = read_sacct(write(tmp_path, text)).workload
     assert (job.run_s, job.estimate_s, job.need, job.submit_s) == (90, 120, 16, 0)
 
 
-def test_a_real_dump_with_all_its_oddities_is_read_job_by_job() -> None:
+def test_real_dump_with_edge_cases_is_read_correctly() -> None:
     """Steps, arrays, heterogeneous jobs, jobs without limits, requeued, cancelled, running and pending ones."""
     trace = read_sacct(FULL)
     assert [(job.id, job.submit_s, job.run_s, job.estimate_s, job.need, job.user) for job in trace.workload] == [
@@ -77,26 +77,26 @@ def test_a_real_dump_with_all_its_oddities_is_read_job_by_job() -> None:
         (8840, 64_810, 7200, 7200, 2, 1),
     ]
     assert trace.left_out == {"never ran": 2}
-    assert [(line, why.partition(";")[0]) for line, why in trace.bad.first] == [
+    assert [(line, reason.partition(";")[0]) for line, reason in trace.bad.first] == [
         (18, "21 columns"),
         (19, "'INVALID' is no time such as 1-02:03:04"),
     ]
 
 
-def test_processors_are_found_in_lists_of_resources(tmp_path: Path) -> None:
+def test_processors_are_read_from_tres_lists(tmp_path: Path) -> None:
     rows = [line.split("|") for line in FULL.read_text().splitlines() if "|a|b|" not in line]
-    only = "\n".join("|".join(row[place] for place in (1, 4, 7, 10, 11, 17, 18)) for row in rows)
+    only = "\n".join("|".join(row[column] for column in (1, 4, 7, 10, 11, 17, 18)) for row in rows)
     whole, listed = read_sacct(FULL).workload, read_sacct(write(tmp_path, only + "\n")).workload
     assert [tuple(job) for job in listed] == [tuple(job) for job in whole]
 
 
-def test_what_sacct_prints_for_people_is_refused_with_advice(tmp_path: Path) -> None:
+def test_space_separated_output_is_rejected_with_hint(tmp_path: Path) -> None:
     with pytest.raises(BadTrace, match="print with --parsable2"):
         read_batch(write(tmp_path, FULL.read_text().replace("|", " ")))
 
 
 @pytest.mark.parametrize("separator", [";", "\t"])
-def test_a_spreadsheet_may_separate_the_columns_anew(tmp_path: Path, separator: str) -> None:
+def test_other_column_separators_are_accepted(tmp_path: Path, separator: str) -> None:
     again = read_batch(write(tmp_path, FULL.read_text().replace("|", separator)))
     assert [tuple(job) for job in again.workload] == [tuple(job) for job in read_batch(FULL).workload]
 
@@ -104,9 +104,7 @@ def test_a_spreadsheet_may_separate_the_columns_anew(tmp_path: Path, separator: 
 @pytest.mark.parametrize(
     ("change", "start"), [(("\n", "|\n"), ""), (("\n", "\r\n"), ""), (("", ""), "\ufeff")], ids=["-p", "crlf", "bom"]
 )
-def test_other_ends_of_lines_and_a_byte_order_mark_change_nothing(
-    tmp_path: Path, change: tuple[str, str], start: str
-) -> None:
+def test_line_endings_and_byte_order_mark_are_ignored(tmp_path: Path, change: tuple[str, str], start: str) -> None:
     path = tmp_path / "dump.txt"
     path.write_bytes((start + DUMP.replace(*change)).encode())
     assert [tuple(job) for job in read_batch(path).workload] == [
@@ -114,7 +112,7 @@ def test_other_ends_of_lines_and_a_byte_order_mark_change_nothing(
     ]
 
 
-def test_jobs_larger_than_the_machine_are_left_out(tmp_path: Path) -> None:
+def test_jobs_larger_than_machine_are_omitted(tmp_path: Path) -> None:
     trace = read_sacct(write(tmp_path, DUMP), processors=4)
     assert trace.left_out["more processors than the machine has"] == 1
     assert len(trace.workload) == 2
@@ -128,17 +126,17 @@ def test_jobs_larger_than_the_machine_are_left_out(tmp_path: Path) -> None:
         (HEADER + "1|a|2026-01-31T12:00:00|00:00:00|1|1|1|X\n", "no job that ran"),
     ],
 )
-def test_what_is_no_dump_is_refused_with_its_reason(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_dump_is_rejected_with_reason(tmp_path: Path, text: str, why: str) -> None:
     with pytest.raises(BadTrace, match=why):
         read_sacct(write(tmp_path, text))
 
 
-def test_a_strict_reader_ends_at_the_first_bad_line(tmp_path: Path) -> None:
+def test_strict_reader_stops_at_first_bad_line(tmp_path: Path) -> None:
     with pytest.raises(BadTrace, match=r":6: 'yesterday' is no date"):
         read_sacct(write(tmp_path, DUMP), strict=True)
 
 
-def test_the_format_is_told_from_the_first_line(tmp_path: Path) -> None:
+def test_format_is_detected_from_first_line(tmp_path: Path) -> None:
     assert len(read_batch(write(tmp_path, DUMP)).workload) == 3
     with pytest.raises(BadValue, match="only SWF"):
         read_batch(write(tmp_path, DUMP), strong=True)
@@ -146,7 +144,7 @@ def test_the_format_is_told_from_the_first_line(tmp_path: Path) -> None:
     assert read_batch(swf).processors == 4
 
 
-def test_a_command_of_several_lines_is_part_of_its_row(tmp_path: Path) -> None:
+def test_multiline_command_belongs_to_its_row(tmp_path: Path) -> None:
     lines = [
         "JobIDRaw|SubmitLine|Submit|ElapsedRaw|AllocCPUS|Comment",
         "1|sbatch run.sh|2026-03-02T10:00:00|600|4|",
@@ -160,13 +158,13 @@ def test_a_command_of_several_lines_is_part_of_its_row(tmp_path: Path) -> None:
     assert [(job.id, job.run_s, job.need) for job in trace.workload] == [(1, 600, 4), (2, 1200, 8), (3, 300, 2)]
 
 
-def test_dumps_one_after_the_other_are_one(tmp_path: Path) -> None:
+def test_concatenated_dumps_are_read_as_one(tmp_path: Path) -> None:
     months = [f"{HEADER}{job}|a|2026-01-31T12:00:00|00:10:00|1|1|1|X\n" for job in (1, 2)]
     trace = read_sacct(write(tmp_path, "".join(months)))
     assert (len(trace.workload), trace.bad.count) == (2, 0)
 
 
-def test_start_and_end_do_where_no_column_says_how_long_a_job_ran(tmp_path: Path) -> None:
+def test_run_time_falls_back_to_start_and_end(tmp_path: Path) -> None:
     lines = [
         "JobID|Submit|Start|End|NCPUS",
         "1|2026/03/02-10:00:00|2026/03/02-10:01:00|2026/03/02-11:01:00|4",
@@ -177,12 +175,12 @@ def test_start_and_end_do_where_no_column_says_how_long_a_job_ran(tmp_path: Path
     assert trace.left_out == {"never ran, or has not ended": 1}
 
 
-def test_jobs_had_what_was_allocated_to_them(tmp_path: Path) -> None:
+def test_allocated_cpus_take_precedence_over_requested(tmp_path: Path) -> None:
     text = "JobID|Submit|Elapsed|ReqCPUS|AllocCPUS\n1|2026-03-02T10:00:00|01:00:00|1|64\n"
     assert read_sacct(write(tmp_path, text), 64).workload.needs == [64]
 
 
-def test_a_clock_that_was_put_back_is_noticed_by_the_jobs_numbers(tmp_path: Path) -> None:
+def test_clock_set_back_is_detected_from_job_ids(tmp_path: Path) -> None:
     times = ("02:50", "02:10", "03:10")
     rows = [f"{job}|2026-10-25T{time}:00|00:10:00|16\n" for job, time in enumerate(times, 1)]
     trace = read_sacct(write(tmp_path, "JobID|Submit|Elapsed|AllocCPUS\n" + "".join(rows)), 64)
@@ -190,7 +188,7 @@ def test_a_clock_that_was_put_back_is_noticed_by_the_jobs_numbers(tmp_path: Path
     assert "the clock was put back an hour before job 2 was submitted" in trace.bad.assumed
 
 
-def test_a_machine_is_as_large_as_what_ran_at_once(tmp_path: Path) -> None:
+def test_machine_size_defaults_to_peak_concurrent_usage(tmp_path: Path) -> None:
     rows = "".join(f"{job}|2026-03-02T10:00:00|2026-03-02T10:00:0{job}|01:00:00|8\n" for job in range(4))
     trace = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows))
     assert trace.processors == 32

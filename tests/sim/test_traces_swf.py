@@ -19,46 +19,46 @@ def line(job: int, submit: object = 0, run: object = 10, alloc: int = 4, need: i
     return f"{job} {submit} 7 {run} {alloc} -1 -1 {need} {limit} -1 1 3 3 -1 -1 -1 -1 -1\n"
 
 
-def write(folder: Path, *lines: str, header: str = "; MaxProcs: 8\n") -> Path:
-    path = folder / "trace.swf"
+def write(directory: Path, *lines: str, header: str = "; MaxProcs: 8\n") -> Path:
+    path = directory / "trace.swf"
     path.write_text(header + "".join(lines))
     return path
 
 
-def test_a_comma_in_a_field_is_before_a_fraction_unless_it_may_part_thousands(tmp_path: Path) -> None:
+def test_comma_is_decimal_unless_it_could_separate_thousands(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1, run="2,5"), line(2, run="1,200")))
     assert list(trace.workload.run_s) == [2.5]
     assert "may be 1200 or 1.2" in trace.bad.first[0][1]
 
 
-def test_a_job_is_read_with_its_times_processors_and_user(tmp_path: Path) -> None:
+def test_job_is_read_with_times_processors_and_user(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1, 5)))
     assert list(trace.workload) == [Job(1, 5, 10, 60, 4, 3)]
     assert trace.processors == 8
 
 
-def test_gzip_is_known_by_its_bytes(tmp_path: Path) -> None:
+def test_gzip_is_detected_by_content(tmp_path: Path) -> None:
     path = tmp_path / "trace.swf"
     path.write_bytes(gzip.compress(("; MaxProcs: 8\n" + line(1)).encode()))
     assert len(read_swf(path).workload) == 1
 
 
-def test_a_given_machine_size_goes_before_the_headers(tmp_path: Path) -> None:
+def test_explicit_machine_size_overrides_header(tmp_path: Path) -> None:
     assert read_swf(write(tmp_path, line(1)), processors=100).processors == 100
 
 
-def test_times_may_have_fractions_and_whole_ones_stay_whole(tmp_path: Path) -> None:
+def test_times_may_be_fractional_and_integers_stay_integers(tmp_path: Path) -> None:
     (job,) = read_swf(write(tmp_path, line(1, 5.5, 10.25, limit=60))).workload
     assert (job.submit_s, job.run_s, job.estimate_s) == (5.5, 10.25, 60)
     assert isinstance(job.estimate_s, int)
 
 
-def test_jobs_come_out_in_order_of_submission_and_equal_ones_as_they_stand(tmp_path: Path) -> None:
+def test_jobs_are_stably_sorted_by_submission_time(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1, 9), line(2, 3), line(3, 9), line(4, 3)))
     assert trace.workload.ids == [2, 4, 1, 3]
 
 
-def test_without_a_filter_the_trace_is_taken_at_its_word(tmp_path: Path) -> None:
+def test_without_filter_trace_values_are_used_as_given(tmp_path: Path) -> None:
     trace = read_swf(
         write(
             tmp_path,
@@ -85,7 +85,7 @@ def test_without_a_filter_the_trace_is_taken_at_its_word(tmp_path: Path) -> None
     }
 
 
-def test_the_strong_filter_is_the_published_one(tmp_path: Path) -> None:
+def test_strong_filter_matches_published_rules(tmp_path: Path) -> None:
     trace = read_swf(
         write(
             tmp_path,
@@ -108,7 +108,7 @@ def test_the_strong_filter_is_the_published_one(tmp_path: Path) -> None:
     ]
 
 
-def test_bad_lines_are_counted_with_their_numbers(tmp_path: Path) -> None:
+def test_bad_lines_are_counted_with_line_numbers(tmp_path: Path) -> None:
     path = write(tmp_path, line(1), "1 2 3\n", "\n", line(2, run="soon"), line(3, run="nan"), line(4).strip() + " 9\n")
     trace = read_swf(path)
     assert trace.workload.ids == [1]
@@ -121,12 +121,12 @@ def test_bad_lines_are_counted_with_their_numbers(tmp_path: Path) -> None:
     ]
 
 
-def test_a_strict_reader_ends_at_the_first_bad_line(tmp_path: Path) -> None:
+def test_strict_reader_stops_at_first_bad_line(tmp_path: Path) -> None:
     with pytest.raises(BadTrace, match=r"trace\.swf:3: 3 fields; a job has 18"):
         read_swf(write(tmp_path, line(1), "1 2 3\n"), strict=True)
 
 
-def test_only_the_first_bad_lines_are_kept(tmp_path: Path) -> None:
+def test_only_first_bad_lines_are_stored(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1), *["x\n"] * 1000))
     assert trace.bad.count == 1000
     assert len(trace.bad.first) == 100
@@ -142,7 +142,7 @@ def test_only_the_first_bad_lines_are_kept(tmp_path: Path) -> None:
         (b"\xff\xfe\x00\x01" * 50, "no job that can run"),
     ],
 )
-def test_what_is_no_trace_is_refused_in_one_line(tmp_path: Path, content: bytes, why: str) -> None:
+def test_invalid_trace_is_rejected_in_one_line(tmp_path: Path, content: bytes, why: str) -> None:
     path = tmp_path / "trace.swf"
     path.write_bytes(content)
     with pytest.raises(BadTrace, match=why) as error:
@@ -150,14 +150,14 @@ def test_what_is_no_trace_is_refused_in_one_line(tmp_path: Path, content: bytes,
     assert "\n" not in str(error.value)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BadTrace, match=r"nowhere\.swf: no such file or directory"):
         read_swf(tmp_path / "nowhere.swf")
     with pytest.raises(BadTrace, match="is a directory"):
         read_swf(tmp_path)
 
 
-def test_what_is_written_can_be_read_again(tmp_path: Path) -> None:
+def test_written_trace_round_trips(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1, 5), line(2, 6.5)))
     out = io.StringIO()
     write_swf(out, trace.workload, 8, [7, None])
@@ -170,29 +170,29 @@ def test_what_is_written_can_be_read_again(tmp_path: Path) -> None:
     assert waits == ["2", "-1"]
 
 
-def test_a_header_without_processors_may_say_nodes(tmp_path: Path) -> None:
+def test_header_falls_back_to_max_nodes(tmp_path: Path) -> None:
     assert read_swf(write(tmp_path, line(1), header="; MaxProcs: -1\n; MaxNodes: 9\n")).processors == 9
     assert read_swf(write(tmp_path, line(1), header="; MaxNodes: 2\n; MaxProcs: 8\n")).processors == 8
 
 
-def test_a_pipe_is_refused_rather_than_read_without_its_beginning(tmp_path: Path) -> None:
+def test_pipe_is_rejected(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadTrace, match="is a pipe"):
         read_batch(tmp_path / "pipe")
 
 
-def test_the_machines_size_may_be_written_for_people(tmp_path: Path) -> None:
+def test_machine_size_may_have_separators_and_comment(tmp_path: Path) -> None:
     assert read_swf(write(tmp_path, line(1), header="; MaxProcs: 1,024 (SP2)\n")).processors == 1024
 
 
-def test_parts_of_a_job_do_not_count_beside_the_whole(tmp_path: Path) -> None:
+def test_partial_records_are_omitted_when_job_has_summary_line(tmp_path: Path) -> None:
     parts = [line(job).replace(" 60 -1 1 ", f" 60 -1 {status} ") for job, status in ((1, 2), (1, 3), (2, 2), (2, 4))]
     trace = read_swf(write(tmp_path, line(1), *parts))
     assert trace.workload.ids == [1, 2, 2]
     assert trace.left_out == {"parts of jobs that have a line of their own": 2}
 
 
-def test_a_history_that_names_its_largest_job_as_its_machine_is_mended(tmp_path: Path) -> None:
+def test_history_header_with_largest_job_as_machine_size_is_corrected(tmp_path: Path) -> None:
     header = "; Version: 2.2\n; Computer: fofoca\n; MaxJobs: 2\n; MaxProcs: 4\n"
     trace = read_swf(write(tmp_path, line(1, 0.0), line(2, 0.5), header=header))
     assert trace.processors == 8

@@ -16,24 +16,24 @@ from sim.traces.openb import read_visits
 from sim.traces.swf import read_swf
 
 
-def test_the_same_seed_gives_the_same_jobs_and_another_gives_others() -> None:
+def test_same_seed_gives_same_jobs_and_other_seed_differs() -> None:
     assert list(lublin(300, 128, 7)) == list(lublin(300, 128, 7))
     assert list(lublin(300, 128, 7)) != list(lublin(300, 128, 8))
 
 
-def test_more_jobs_begin_with_the_same_sizes_and_run_times() -> None:
+def test_longer_workload_starts_with_same_sizes_and_run_times() -> None:
     assert lublin(600, 128, 7).needs[:300] == lublin(300, 128, 7).needs
     assert lublin(600, 128, 7).run_s[:300] == lublin(300, 128, 7).run_s
 
 
 @pytest.mark.parametrize("load", [0.3, 0.9])
-def test_the_load_is_the_one_asked_for(load: float) -> None:
+def test_load_matches_request(load: float) -> None:
     work = lublin(5000, 128, 3, load=load)
     area = sum(need * run for need, run in zip(work.needs, work.run_s, strict=True))
     assert area / (128 * work.submit_s[-1]) == pytest.approx(load, rel=0.001)
 
 
-def test_sizes_and_run_times_have_the_models_shape() -> None:
+def test_sizes_and_run_times_follow_model_distribution() -> None:
     work = lublin(20_000, 256, 1)
     serial = sum(need == 1 for need in work.needs) / len(work)
     powers = sum(need & (need - 1) == 0 for need in work.needs) / len(work)
@@ -47,7 +47,7 @@ def test_sizes_and_run_times_have_the_models_shape() -> None:
     assert work.submit_s == sorted(work.submit_s)
 
 
-def test_more_arrives_by_day_than_by_night() -> None:
+def test_more_jobs_arrive_by_day_than_by_night() -> None:
     from sim.replay.workload import arrivals, day_weights, random
 
     times = arrivals(random.Random(1), 20_000)
@@ -56,7 +56,7 @@ def test_more_arrives_by_day_than_by_night() -> None:
     assert statistics.mean(day_weights()) == pytest.approx(1)
 
 
-def test_services_come_at_the_rate_asked_for() -> None:
+def test_services_arrive_at_requested_rate() -> None:
     containers = list(services(20_000, 2.0, 600, 5, day_swing=0))
     assert containers[-1].arrive_s == pytest.approx(10_000, rel=0.05)
     assert statistics.mean(each.stay_s for each in containers) == pytest.approx(600, rel=0.05)
@@ -69,12 +69,14 @@ def test_services_come_at_the_rate_asked_for() -> None:
     [(0, 8, 1), (10, 0, 1), (10, 8, 1, 0.0), (10, 8, 1, 0.5, 0)],
     ids=["jobs", "processors", "load", "users"],
 )
-def test_parameters_out_of_range_are_named(arguments: tuple[int, int, int], request: pytest.FixtureRequest) -> None:
+def test_out_of_range_parameters_are_reported_by_name(
+    arguments: tuple[int, int, int], request: pytest.FixtureRequest
+) -> None:
     with pytest.raises(BadValue, match=request.node.callspec.id):
         lublin(*arguments)
 
 
-def test_the_command_writes_what_the_models_draw_and_the_same_again(tmp_path: Path) -> None:
+def test_command_writes_model_output_reproducibly(tmp_path: Path) -> None:
     def drawn(*words: object) -> bytes:
         done = CliRunner().invoke(model, [*map(str, words), "-o", str(tmp_path / "out")])
         assert done.exit_code == 0, done.output
@@ -89,7 +91,7 @@ def test_the_command_writes_what_the_models_draw_and_the_same_again(tmp_path: Pa
     assert (len(visits), bad.count) == (20, 0)
 
 
-def test_the_command_names_what_no_model_can_draw(tmp_path: Path) -> None:
+def test_command_reports_invalid_model_parameters(tmp_path: Path) -> None:
     done = CliRunner().invoke(model, ["lublin", "--load", "0", "-o", str(tmp_path / "out")])
     assert "load: 0.0 is not valid" in str(done.exception)
     done = CliRunner().invoke(model, ["services", "--swing", "2", "-o", str(tmp_path / "out")])

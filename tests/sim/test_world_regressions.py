@@ -22,7 +22,7 @@ SETTLE_S = 150.0
 
 
 def omit_boot_from_epochs(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leader, "LIVES", leader.NUMBERS)
+    patch.setattr(leader, "EPOCH_RADIX", leader.NODE_NUMBER_RADIX)
 
 
 def continue_ids_without_a_gap(patch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ def continue_ids_without_a_gap(patch: pytest.MonkeyPatch) -> None:
 
 
 def skip_repair_of_gangs(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Home, "_make_whole", lambda *_: None)
+    patch.setattr(Home, "_repair_gang", lambda *_: None)
 
 
 def trust_old_quota_usage(patch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def test_a_stored_plan_violates_no_guarantee(name: str) -> None:
 def test_a_stored_plan_still_reaches_its_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A change to timing or messages can move a plan off its bug. Then try other values of the plan's `seed`."""
     restore_bug, guarantee = BUGS[name]
-    plan = replace(stored_plans.load(name), calm_max_s=SETTLE_S)
+    plan = replace(stored_plans.load(name), recovery_max_s=SETTLE_S)
     assert run_world(plan.seed, plan=plan).passed
     restore_bug(monkeypatch)
     assert guarantee in {each.promise for each in run_world(plan.seed, plan=plan).violations}

@@ -21,7 +21,7 @@ ROWS = [line for line in TABLES.splitlines() if line.startswith("|") and "---" n
 PROOF = re.compile(r"`(test_\w+)::(test_\w+)`")
 
 
-def test_every_field_of_a_container_is_in_the_tables() -> None:
+def test_every_container_field_is_in_tables() -> None:
     parts = {"limits": Limits, "networking": Networking, "files": Files, "security": Security, "life": Life}
     for name, part in parts.items():
         assert {each.name: each.type for each in msgspec.structs.fields(JobSpec)}[name] is part
@@ -29,7 +29,7 @@ def test_every_field_of_a_container_is_in_the_tables() -> None:
         assert not missing, f"{name}: {missing}"
 
 
-def test_every_row_names_a_test_that_is_there() -> None:
+def test_every_row_names_existing_test() -> None:
     files = {path.stem: path.read_text() for path in (ROOT / "tests").rglob("test_*.py")}
     for row in ROWS:
         named = PROOF.findall(row)
@@ -37,7 +37,7 @@ def test_every_row_names_a_test_that_is_there() -> None:
         assert not [f"{file}::{test}" for file, test in named if f"def {test}(" not in files.get(file, "")], row
 
 
-def test_every_option_named_is_one_of_submit() -> None:
+def test_every_listed_option_belongs_to_submit() -> None:
     options = {
         name for path, command in manual.commands() if path == "submit" for each in command.params for name in each.opts
     }

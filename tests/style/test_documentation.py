@@ -15,12 +15,12 @@ ROOT = Path(__file__).parents[2]
 FRONT = ("README.md", "docs/concepts.md", "docs/using.md", "docs/running.md", "docs/troubleshooting.md")
 
 
-def test_the_manual_of_the_command_line_is_the_command_lines_own() -> None:
+def test_cli_reference_is_up_to_date() -> None:
     """`python -m node.cli.manual` writes docs/cli.md anew."""
     assert (ROOT / "docs" / "cli.md").read_text() == manual.markdown()
 
 
-def test_every_command_and_option_is_in_the_manual() -> None:
+def test_every_command_and_option_is_in_cli_reference() -> None:
     text = manual.markdown()
     for path, command in manual.commands():
         assert f"### `fofoca {path}`\n" in text
@@ -29,7 +29,7 @@ def test_every_command_and_option_is_in_the_manual() -> None:
                 assert f"{parameter.opts[0]}" in text, (path, parameter.opts)
 
 
-def test_the_readmes_commands_are_the_makefiles() -> None:
+def test_readme_make_targets_exist() -> None:
     makefile = (ROOT / "Makefile").read_text()
     targets = set(re.findall(r"^([a-z]+):", makefile, re.MULTILINE))
     named = set(re.findall(r"^ +make ([a-z]+)\b", (ROOT / "README.md").read_text(), re.MULTILINE))
@@ -37,7 +37,7 @@ def test_the_readmes_commands_are_the_makefiles() -> None:
     assert named <= targets
 
 
-def too_much(command: click.Command, typed: list[str]) -> list[str]:
+def extra_arguments(command: click.Command, typed: list[str]) -> list[str]:
     """Words after those that a command takes; "..." and what stands in brackets are the page's own."""
     words = [word for word in typed if "..." not in word and not re.match(r"[\[(]|.*[\])]$", word)]
     try:
@@ -47,8 +47,8 @@ def too_much(command: click.Command, typed: list[str]) -> list[str]:
     return left if not isinstance(command, click.Group) else []
 
 
-def test_every_fofoca_command_of_the_pages_exists_with_its_options() -> None:
-    wrong = []
+def test_every_documented_command_exists_with_its_options() -> None:
+    problems = []
     for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")):
         for line in re.findall(r"(?:^ +|`|\$ |bin/)fofoca ([a-z][^`\n]*)", page.read_text(), re.MULTILINE):
             words = re.split(r" {2,}|[;|&]| [<>] ", line)[0].split()
@@ -56,28 +56,30 @@ def test_every_fofoca_command_of_the_pages_exists_with_its_options() -> None:
             while isinstance(command, click.Group) and words and not words[0].startswith("-"):
                 subcommand = command.get_command(click.Context(command), words.pop(0))
                 if subcommand is None:
-                    wrong.append(f"{page.name}: fofoca {line}")
+                    problems.append(f"{page.name}: fofoca {line}")
                     break
                 command = subcommand
             known = {name for each in command.params for name in (*each.opts, *each.secondary_opts)} | {"--help"}
             typed = words[: words.index("--")] if "--" in words else words
             options = {word.partition("=")[0].strip("[],)") for word in typed if re.match(r"\[?--[a-z]", word)}
-            wrong += [f"{page.name}: {option} of fofoca {line}" for option in options - known]
-            wrong += [f"{page.name}: {word} is too much in fofoca {line}" for word in too_much(command, typed)]
-    assert not wrong
+            problems += [f"{page.name}: {option} of fofoca {line}" for option in options - known]
+            problems += [
+                f"{page.name}: {word} is too much in fofoca {line}" for word in extra_arguments(command, typed)
+            ]
+    assert not problems
 
 
-def test_continuous_integration_runs_the_readmes_test_command() -> None:
+def test_ci_runs_readme_test_command() -> None:
     assert "make test" in (ROOT / ".ci" / "run").read_text()
 
 
-def test_links_between_documents_lead_somewhere() -> None:
-    wrong = []
+def test_links_between_documents_resolve() -> None:
+    problems = []
     for page in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]:
         for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text()):
             if "://" not in target and not (page.parent / target).exists():
-                wrong.append(f"{page.relative_to(ROOT)} -> {target}")
-    assert not wrong
+                problems.append(f"{page.relative_to(ROOT)} -> {target}")
+    assert not problems
 
 
 def anchors(page: Path) -> set[str]:
@@ -93,24 +95,24 @@ def anchors(page: Path) -> set[str]:
     return names
 
 
-def test_links_to_headings_lead_to_one() -> None:
-    wrong = []
+def test_links_to_headings_resolve() -> None:
+    problems = []
     for page in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]:
         for target, anchor in re.findall(r"\]\(([^)#\s]*)#([^)\s]+)\)", page.read_text()):
             if "://" not in target and anchor not in anchors(page.parent / target if target else page):
-                wrong.append(f"{page.relative_to(ROOT)} -> {target}#{anchor}")
-    assert not wrong
+                problems.append(f"{page.relative_to(ROOT)} -> {target}#{anchor}")
+    assert not problems
 
 
-def test_the_tree_of_the_architecture_is_the_trees() -> None:
+def test_architecture_page_lists_actual_packages() -> None:
     tree = (ROOT / "docs" / "architecture.md").read_text().partition("\n## The tree\n")[2].partition("\n## ")[0]
     for table in re.split(r"\n\n(?=\| `\w+/` \|)", tree)[1:]:
         (package, *_), *rows = (re.findall(r"`(\w+)/`", row.split("|")[1]) for row in table.splitlines() if "`" in row)
-        folders = {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
-        assert (package, {name for row in rows for name in row}) == (package, folders)
+        packages = {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
+        assert (package, {name for row in rows for name in row}) == (package, packages)
 
 
-def test_every_alert_leads_to_what_to_do_about_it() -> None:
+def test_every_alert_links_to_its_runbook() -> None:
     rules = (ROOT / "packaging" / "prometheus" / "fofoca.rules.yml").read_text()
     alerts = re.findall(r"- alert: (\w+)\n(?:(?!- alert:).*\n)*? +runbook: (\S+)#(\S+)", rules)
     assert {name for name, *_ in alerts} == set(re.findall(r"- alert: (\w+)", rules))
@@ -126,20 +128,20 @@ def test_exit_codes_are_documented() -> None:
     assert not [code for code in codes if f"| {code} |" not in text]
 
 
-def test_every_exit_code_and_every_refusal_of_the_api_leads_to_what_to_do() -> None:
+def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
     """A new one is a row in docs/messages.md."""
-    from node.api.framework.problems import _KINDS
+    from node.api.framework.problems import _PROBLEM_TYPES
     from node.cli import exit_codes
 
     text = (ROOT / "docs" / "messages.md").read_text()
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
     assert set(map(int, re.findall(r"(?m)^\| (\d+) \| .+ \|$", text))) == codes - {exit_codes.DONE}
-    answered = {(name, title) for _, _, name, title in _KINDS}
-    answered |= {("internal", "An error of this node"), ("tls-needed", "Bad Request")}
-    assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == answered
+    api_errors = {(name, title) for _, _, name, title in _PROBLEM_TYPES}
+    api_errors |= {("internal", "An error of this node"), ("tls-needed", "Bad Request")}
+    assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == api_errors
 
 
-def test_what_the_front_pages_have_somebody_type_stands_in_a_transcript() -> None:
+def test_commands_on_front_pages_are_in_transcripts() -> None:
     """Tests type those (tests/end_to_end/transcript.py). The README's `make` is the Makefile's, see above."""
     for page in FRONT[1:]:
         assert not re.findall(r"(?m)^    (?:fofoca|apt|journalctl|systemctl) .*", (ROOT / page).read_text()), page

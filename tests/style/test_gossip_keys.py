@@ -10,9 +10,9 @@ ROOT = Path(__file__).parents[2]
 NAMED = re.compile(r'^(?:(?:GOSSIP|LOAD|REPORT|DRAIN)_)?KEY = "(\w+)"', re.MULTILINE)
 
 
-def test_each_part_gossips_under_a_key_of_its_own() -> None:
-    sources = [path for folder in ("node", "scheduler") for path in (ROOT / folder).rglob("*.py")]
-    told = [path.read_text() for path in sources if "cli" not in path.parts]
-    keys = Counter(key for text in told for key in NAMED.findall(text))
+def test_gossip_keys_are_unique() -> None:
+    sources = [path for package in ("node", "scheduler") for path in (ROOT / package).rglob("*.py")]
+    texts = [path.read_text() for path in sources if "cli" not in path.parts]
+    keys = Counter(key for text in texts for key in NAMED.findall(text))
     assert {"load", "report", "settings", "past"} <= set(keys)
     assert [key for key, count in keys.items() if count > 1] == []

@@ -48,20 +48,20 @@ def modules(package: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_imports_point_one_way(package: str) -> None:
-    wrong = []
+def test_packages_import_in_one_direction(package: str) -> None:
+    violations = []
     for path in modules(package):
-        where = path.relative_to(ROOT).as_posix()
+        relative_path = path.relative_to(ROOT).as_posix()
         allowed = MAY_IMPORT[package] | {package}
-        if where.startswith(ONLY_HERE_SIM):
+        if relative_path.startswith(ONLY_HERE_SIM):
             allowed |= {"sim"}
         for line, name in imports(path):
             top = name.split(".")[0]
             if top in PACKAGES and top not in allowed:
-                wrong.append(f"{where}:{line} imports {name}")
+                violations.append(f"{relative_path}:{line} imports {name}")
             if top in ("tests", "benchmarks"):
-                wrong.append(f"{where}:{line} imports {name}")
-    assert not wrong
+                violations.append(f"{relative_path}:{line} imports {name}")
+    assert not violations
 
 
 def child_of(parent: str, module: str) -> str | None:
@@ -81,35 +81,35 @@ def ranks(parent: str) -> dict[str, int]:
 @pytest.mark.parametrize("parent", ORDER)
 def test_directories_import_only_from_lower_layers(parent: str) -> None:
     order = ranks(parent)
-    wrong = []
+    violations = []
     for path in modules(parent):
-        where = path.relative_to(ROOT).as_posix()
-        if where in OLD_PATHS or where == f"{parent}/__init__.py":
+        relative_path = path.relative_to(ROOT).as_posix()
+        if relative_path in OLD_PATHS or relative_path == f"{parent}/__init__.py":
             continue
-        importer = child_of(parent, where.removesuffix(".py"))
-        assert importer == "." or importer in order, f"{where}: add the directory {importer} to ORDER"
+        importer = child_of(parent, relative_path.removesuffix(".py"))
+        assert importer == "." or importer in order, f"{relative_path}: add the directory {importer} to ORDER"
         for line, name in imports(path):
             imported = child_of(parent, name)
             if importer in order and imported in order and importer != imported and order[imported] >= order[importer]:
-                wrong.append(f"{where}:{line} imports {name}, but {imported}/ is not below {importer}/")
-    assert not wrong, "\n".join(wrong)
+                violations.append(f"{relative_path}:{line} imports {name}, but {imported}/ is not below {importer}/")
+    assert not violations, "\n".join(violations)
 
 
 @pytest.mark.parametrize("package", PURE)
-def test_the_deciding_packages_know_no_clock_no_chance_and_no_outside(package: str) -> None:
-    wrong = [
+def test_pure_packages_import_no_clock_randomness_or_io(package: str) -> None:
+    violations = [
         f"{path.relative_to(ROOT)}:{line} imports {name}"
         for path in modules(package)
         for line, name in imports(path)
         if name.split(".")[0] in IMPURE
     ]
-    assert not wrong
+    assert not violations
 
 
 @pytest.mark.parametrize("package", PURE)
-def test_the_deciding_packages_draw_from_given_randomness_only(package: str) -> None:
+def test_pure_packages_use_only_injected_randomness(package: str) -> None:
     """`random.Random` is a type and a stream made of a seed; the module's own functions share one hidden stream."""
-    wrong = []
+    violations = []
     for path in modules(package):
         for node in ast.walk(parsed(path)):
             if (
@@ -118,11 +118,11 @@ def test_the_deciding_packages_draw_from_given_randomness_only(package: str) -> 
                 and node.value.id == "random"
                 and node.attr != "Random"
             ):
-                wrong.append(f"{path.relative_to(ROOT)}:{node.lineno} random.{node.attr}")
-    assert not wrong
+                violations.append(f"{path.relative_to(ROOT)}:{node.lineno} random.{node.attr}")
+    assert not violations
 
 
-def test_the_http_client_has_few_users() -> None:
+def test_http_client_library_has_few_importers() -> None:
     for library, users in ONLY_USERS.items():
         importers = {
             path.relative_to(ROOT).as_posix()
@@ -134,7 +134,7 @@ def test_the_http_client_has_few_users() -> None:
         assert importers <= users
 
 
-def test_the_command_lines_frame_starts_light() -> None:
+def test_cli_startup_imports_nothing_heavy() -> None:
     """Modules that every command loads import nothing heavy at their top."""
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
@@ -144,7 +144,7 @@ def test_the_command_lines_frame_starts_light() -> None:
     ]
     light += (ROOT / "node" / "slurm" / "commands").glob("*.py")
     light += [*sorted((ROOT / "node" / "cli").rglob("*.py")), ROOT / "node" / "lab" / "state.py"]
-    wrong = []
+    violations = []
     for path in light:
         for node in parsed(path).body:
             names = (
@@ -154,16 +154,18 @@ def test_the_command_lines_frame_starts_light() -> None:
                 if isinstance(node, ast.ImportFrom)
                 else []
             )
-            wrong += [f"{path.relative_to(ROOT)} imports {name}" for name in names if name.split(".")[0] in heavy]
-    assert not wrong
+            violations += [f"{path.relative_to(ROOT)} imports {name}" for name in names if name.split(".")[0] in heavy]
+    assert not violations
 
 
-def needed_by(package: str) -> dict[str, set[str]]:
+def import_graph(package: str) -> dict[str, set[str]]:
     """The modules of a package that each of its modules imports, late imports included; not those for type checkers."""
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in modules(package)}
     needs = {}
     for name, path in names.items():
-        checked = {id(node) for each in ast.walk(parsed(path)) if is_for_checkers(each) for node in ast.walk(each)}
+        checked = {
+            id(node) for each in ast.walk(parsed(path)) if is_type_checking_block(each) for node in ast.walk(each)
+        }
         wanted = set()
         for node in ast.walk(parsed(path)):
             if id(node) not in checked and isinstance(node, ast.ImportFrom):
@@ -172,14 +174,14 @@ def needed_by(package: str) -> dict[str, set[str]]:
     return needs
 
 
-def is_for_checkers(node: ast.AST) -> bool:
+def is_type_checking_block(node: ast.AST) -> bool:
     return isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_no_modules_need_each_other(package: str) -> None:
+def test_no_import_cycles(package: str) -> None:
     """A late import only hides the circle: what both need gets a module below them."""
     try:
-        TopologicalSorter(needed_by(package)).prepare()
+        TopologicalSorter(import_graph(package)).prepare()
     except CycleError as error:
         pytest.fail(" -> ".join(error.args[1]))

@@ -17,30 +17,30 @@ PROSE = re.compile(r'"""(.*?)"""|#([^\n]*)', re.DOTALL)
 MODULE = re.compile(r"(?<![\w./:-])((?:cluster|node|scheduler|sim)(?:\.[a-z_]\w*)+)")
 
 
-def test_modules_that_are_named_are_there() -> None:
+def test_mentioned_modules_exist() -> None:
     """Or they are a name in one, or a setting of agents."""
     settings = (ROOT / "docs/config.md").read_text()
-    wrong = []
+    missing = []
     for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
         for name in MODULE.findall(" ".join(map("".join, PROSE.findall(file.read_text())))):
-            whole = ROOT.joinpath(*name.split("."))
-            holder = whole.parent.with_suffix(".py")
-            there = whole.is_dir() or whole.with_suffix(".py").exists()
-            is_setting = f"`{whole.name}`" in settings
-            if not there and not is_setting and not (holder.exists() and whole.name in holder.read_text()):
-                wrong.append(f"{file.relative_to(ROOT)} {name}")
-    assert not wrong
+            module_path = ROOT.joinpath(*name.split("."))
+            holder = module_path.parent.with_suffix(".py")
+            exists = module_path.is_dir() or module_path.with_suffix(".py").exists()
+            is_setting = f"`{module_path.name}`" in settings
+            if not exists and not is_setting and not (holder.exists() and module_path.name in holder.read_text()):
+                missing.append(f"{file.relative_to(ROOT)} {name}")
+    assert not missing
 
 
-def test_files_that_are_named_are_there() -> None:
+def test_mentioned_files_exist() -> None:
     listed = subprocess.run(["git", "-C", str(ROOT), "ls-files"], capture_output=True, text=True, check=True)
     files = [Path(name) for name in listed.stdout.splitlines()]
-    ends = {"/".join(file.parts[-count:]) for file in files for count in range(1, len(file.parts) + 1)}
-    wrong = []
+    suffixes = {"/".join(file.parts[-count:]) for file in files for count in range(1, len(file.parts) + 1)}
+    missing = []
     for file in files:
         if file.suffix not in (".py", ".c", ".md") or file.parts[0] in ("tests", "benchmarks"):
             continue
         for number, line in enumerate((ROOT / file).read_text().splitlines(), 1):
-            gone = [name for name in NAMED.findall(line) if name not in ends and not FOREIGN.search(name)]
-            wrong += [f"{file}:{number} {name}" for name in gone]
-    assert not wrong
+            gone = [name for name in NAMED.findall(line) if name not in suffixes and not FOREIGN.search(name)]
+            missing += [f"{file}:{number} {name}" for name in gone]
+    assert not missing

@@ -16,10 +16,10 @@ ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path for package in ("scheduler", "cluster", "sim", "node") for path in (ROOT / package).rglob("*.py"))
 FUNCTION_LINES_MAX = 70
 FILE_LINES_MAX = 650
-LATER = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX|Not" + r"ImplementedError)\b")
+UNFINISHED_MARKER = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX|Not" + r"ImplementedError)\b")
 
 
-def named(path: Path) -> str:
+def relative_name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
@@ -32,66 +32,68 @@ def code_lines(path: Path) -> set[int]:
     return numbers
 
 
-def test_no_function_is_longer_than_a_screen() -> None:
-    wrong = []
+def test_no_function_exceeds_line_limit() -> None:
+    violations = []
     for path in SOURCES:
         code = code_lines(path)
         for node in ast.walk(parsed(path)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 lines = len(code.intersection(range(node.lineno, node.end_lineno + 1)))
                 if lines > FUNCTION_LINES_MAX:
-                    wrong.append(f"{named(path)}:{node.lineno} {node.name}: {lines} lines")
-    assert not wrong
+                    violations.append(f"{relative_name(path)}:{node.lineno} {node.name}: {lines} lines")
+    assert not violations
 
 
-def test_no_file_has_more_lines_than_the_bound() -> None:
-    lengths = {named(path): len(code_lines(path)) for path in SOURCES}
+def test_no_file_exceeds_line_limit() -> None:
+    lengths = {relative_name(path): len(code_lines(path)) for path in SOURCES}
     assert {name: count for name, count in lengths.items() if count > FILE_LINES_MAX} == {}
 
 
-def test_every_module_says_what_it_owns() -> None:
-    wrong = [named(path) for path in SOURCES if path.read_text().strip() and not ast.get_docstring(parsed(path))]
-    assert not wrong
+def test_every_module_has_docstring() -> None:
+    violations = [
+        relative_name(path) for path in SOURCES if path.read_text().strip() and not ast.get_docstring(parsed(path))
+    ]
+    assert not violations
 
 
-def test_no_source_leaves_work_for_later() -> None:
-    wrong = [
-        f"{named(path)}:{number}"
+def test_no_source_has_unfinished_work_markers() -> None:
+    violations = [
+        f"{relative_name(path)}:{number}"
         for path in SOURCES
         for number, line in enumerate(path.read_text().splitlines(), 1)
-        if LATER.search(line)
+        if UNFINISHED_MARKER.search(line)
     ]
-    assert not wrong
+    assert not violations
 
 
-def test_no_variable_is_called_found_who_or_what() -> None:
+def test_no_variable_is_named_found_who_or_what() -> None:
     """Such names say that there is a value, not which. A field may be: `fofoca node check --json` has one."""
     nodes = [(path, node) for path in SOURCES for node in ast.walk(parsed(path))]
     names = [(path, node.lineno, node.id) for path, node in nodes if isinstance(node, ast.Name) and is_read(node)]
     names += [(path, node.lineno, node.arg) for path, node in nodes if isinstance(node, ast.arg)]
-    assert not [f"{named(path)}:{line}" for path, line, name in names if name in ("found", "who", "what")]
+    assert not [f"{relative_name(path)}:{line}" for path, line, name in names if name in ("found", "who", "what")]
 
 
 def is_read(name: ast.Name) -> bool:
     return isinstance(name.ctx, ast.Load)
 
 
-def test_tests_have_unique_names_and_no_packages() -> None:
+def test_test_directories_are_not_packages() -> None:
     files = sorted((ROOT / "tests").rglob("*.py"))
-    assert not [named(path) for path in files if path.name == "__init__.py"]
+    assert not [relative_name(path) for path in files if path.name == "__init__.py"]
 
 
 @pytest.mark.parametrize("folder", ["requirements", "docs", "tools", ".ci", "Makefile", "README.md", "pyproject.toml"])
-def test_no_file_names_a_registrys_host(folder: str) -> None:
+def test_no_file_names_package_registry_host(folder: str) -> None:
     hosts = re.compile(r"(py" + r"pi\.org|python" + r"hosted\.org|--(extra-)?index" + r"-url|--trusted" + r"-host)")
     paths = [ROOT / folder] if (ROOT / folder).is_file() else sorted((ROOT / folder).rglob("*"))
     for path in paths:
         if path.is_file() and path.suffix not in (".svg", ".png"):
             host = hosts.search(path.read_text())
-            assert host is None or path.name == "pin-requirements", f"{named(path)}: {host}"
+            assert host is None or path.name == "pin-requirements", f"{relative_name(path)}: {host}"
 
 
-def test_every_requirement_is_pinned_with_a_hash() -> None:
+def test_every_requirement_is_pinned_with_hash() -> None:
     for name in ("run.txt", "development.txt"):
         text = (ROOT / "requirements" / name).read_text().replace("\\\n", " ")
         pins = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
@@ -99,15 +101,15 @@ def test_every_requirement_is_pinned_with_a_hash() -> None:
         assert [pin for pin in pins if "==" not in pin or "--hash=sha256:" not in pin] == []
 
 
-def test_what_the_project_asks_for_is_pinned() -> None:
+def test_every_project_dependency_is_pinned() -> None:
     """Environments are made of the pins alone."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    asked = {re.split(r"[^A-Za-z0-9._-]", each)[0].lower() for each in project["dependencies"]}
+    dependencies = {re.split(r"[^A-Za-z0-9._-]", each)[0].lower() for each in project["dependencies"]}
     pinned = re.findall(r"^([a-z0-9._-]+)==", (ROOT / "requirements/run.txt").read_text(), re.MULTILINE)
-    assert asked <= set(pinned)
+    assert dependencies <= set(pinned)
 
 
-def test_the_development_pins_are_the_run_pins_and_more() -> None:
+def test_development_pins_include_runtime_pins() -> None:
     def pins(name: str) -> set[str]:
         text = (ROOT / "requirements" / name).read_text()
         return set(re.findall(r"^([a-z0-9._-]+==\S+)", text, re.MULTILINE | re.IGNORECASE))
@@ -115,7 +117,7 @@ def test_the_development_pins_are_the_run_pins_and_more() -> None:
     assert pins("run.txt") <= pins("development.txt")
 
 
-def test_only_the_declared_packages_are_at_the_top() -> None:
+def test_only_declared_packages_are_at_top_level() -> None:
     """What git tracks at the top is what we mean to ship; nothing else is importable by accident."""
     tracked = subprocess.run(
         ["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=False

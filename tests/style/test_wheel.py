@@ -15,7 +15,7 @@ DATA_SUFFIXES = {".c", ".html", ".js", ".css", ".svg"}
 
 
 @pytest.mark.slow
-def test_the_wheel_holds_exactly_the_packages(tmp_path: Path) -> None:
+def test_wheel_contains_exactly_the_packages(tmp_path: Path) -> None:
     source = tmp_path / "source"
     left_out = (".git", ".venv", "*.egg-info", "build", "__pycache__", ".*_cache", ".hypothesis")
     ignore = [f"--exclude={name}" for name in left_out]

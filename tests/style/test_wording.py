@@ -22,15 +22,15 @@ def sentences() -> Iterator[tuple[str, str]]:
             yield page.name, " ".join(sentence.split())
 
 
-def test_no_sentence_puts_three_facts_between_semicolons() -> None:
+def test_no_sentence_has_more_than_one_semicolon() -> None:
     assert not [each for each in sentences() if each[1].count(";") > 1]
 
 
-def test_people_and_things_are_called_by_their_names() -> None:
+def test_prose_uses_nouns_instead_of_vague_pronouns() -> None:
     """A user, a task or a node is not `whoever`, `somebody` or `he`."""
     assert not [each for each in sentences() if NAMELESS.search(each[1])]
 
 
-def test_no_column_is_headed_what_or_who() -> None:
+def test_no_table_column_is_headed_what_or_who() -> None:
     heads = ((page.name, head) for page in PAGES for head in re.findall(r"(?m)^(\|.*)\n\|---", page.read_text()))
     assert not [each for each in heads if re.search(r"(?i)\| (?:what|who)\b", each[1])]

@@ -17,16 +17,16 @@ def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -
     """The folder is named after the commit."""
     cache = pytestconfig.cache
     assert cache is not None
-    folder = cache.mkdir("released")
-    code = folder / request.param
+    directory = cache.mkdir("released")
+    code = directory / request.param
     if not code.exists():
-        making = Path(tempfile.mkdtemp(dir=folder))
-        why_not = released.export(making, request.param)
-        if not why_not:
-            making.chmod(0o755)
+        staging = Path(tempfile.mkdtemp(dir=directory))
+        error = released.export(staging, request.param)
+        if not error:
+            staging.chmod(0o755)
             with suppress(OSError):  # another worker was first
-                making.rename(code)
-        shutil.rmtree(making, ignore_errors=True)
-        if why_not:
-            pytest.skip(why_not)
+                staging.rename(code)
+        shutil.rmtree(staging, ignore_errors=True)
+        if error:
+            pytest.skip(error)
     return code

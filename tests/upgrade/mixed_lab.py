@@ -49,9 +49,9 @@ class MixedLab:
         self.lab = self._read()
         for each in (self.fofoca, self.old_fofoca):
             each.environment["FOFOCA_TOKEN"] = self.lab.token
-        making = self.fofoca if "others" in names else self.old_fofoca
-        self.ana = making.ok("token", "create", "--user", "ana").out.strip()
-        self.bob = making.ok("token", "create", "--user", "bob").out.strip()
+        token_cli = self.fofoca if "others" in names else self.old_fofoca
+        self.ana = token_cli.ok("token", "create", "--user", "ana").out.strip()
+        self.bob = token_cli.ok("token", "create", "--user", "bob").out.strip()
 
     def _read(self) -> Lab:
         with pytest.MonkeyPatch.context() as patch:
@@ -64,31 +64,31 @@ class MixedLab:
         """Restart, one after the other, the agents whose code is to change."""
         for name in sorted(names ^ self.present):
             self.change_release(name)
-            eventually("all nodes see each other", self.is_whole, START_TIMEOUT_S)
+            eventually("all nodes see each other", self.has_converged, START_TIMEOUT_S)
 
     def change_release(self, name: str) -> None:
         """Upgrade one node, or let it go back; return when its agent has been started."""
-        node, goes_back = self.node(name), name in self.present
-        self.end_agent(name)
+        node, rolls_back = self.node(name), name in self.present
+        self.stop_agent(name)
         link, configuration = self._links / name, Path(node.config)
         link.unlink()
-        link.symlink_to(self._released if goes_back else released.REPOSITORY)
-        if goes_back:
+        link.symlink_to(self._released if rolls_back else released.REPOSITORY)
+        if rolls_back:
             lines = configuration.read_text().splitlines(keepends=True)
             self._configurations[name] = "".join(lines)
             configuration.write_text("".join(line for line in lines if not line.startswith(LATER_SETTINGS)))
         elif name in self._configurations:
             configuration.write_text(self._configurations.pop(name))
         self.present ^= {name}
-        self.begin_agent(name)
+        self.start_agent(name)
 
-    def end_agent(self, name: str) -> None:
+    def stop_agent(self, name: str) -> None:
         """End a node's agent in order; its containers run on."""
         node = self.node(name)
         os.kill(status.agent_pid(node), signal.SIGTERM)
         eventually(f"{name}'s agent has ended", lambda: not status.agent_pid(node))
 
-    def begin_agent(self, name: str) -> None:
+    def start_agent(self, name: str) -> None:
         """Start it again; return when it is there."""
         node = self.node(name)
 
@@ -106,13 +106,13 @@ class MixedLab:
         self._starting.ok("lab", "start", name, "--")  # its last word would choose the code, as an agent's does
         self.lab = self._read()
 
-    def is_whole(self) -> bool:
+    def has_converged(self) -> bool:
         """Whether every node sees every other one alive and willing."""
         return all(self._sees_all(name) for name in self.nodes)
 
     def _sees_all(self, name: str) -> bool:
         with suppress(AgentUnreachable, ApiProblem):
-            seen = self.ask(name).get("/v1/nodes").json()
+            seen = self.client(name).get("/v1/nodes").json()
             return [each["name"] for each in seen if each["state"] == "alive" and each["accepting"]] == list(self.nodes)
         return False
 
@@ -128,26 +128,28 @@ class MixedLab:
     def url(self, name: str) -> str:
         return f"unix://{self.node(name).api_socket}"
 
-    def ask(self, name: str, token: str | None = None) -> Agents:
+    def client(self, name: str, token: str | None = None) -> Agents:
         """One node's API, for the administrator unless another token is given."""
         return Agents([parse_address(self.url(name))], token or self.lab.token)
 
-    def job(self, asked: str, job: int) -> dict[str, Any]:
-        answer: dict[str, Any] = self.ask(asked).get(f"/v1/jobs/{job}").json()
-        return answer
+    def job(self, via_node: str, job: int) -> dict[str, Any]:
+        response: dict[str, Any] = self.client(via_node).get(f"/v1/jobs/{job}").json()
+        return response
 
     def submit(self, home: str, **fields: Any) -> int:
         """A small job of ana's."""
         body = {"cpu_milli": 20, "memory_bytes": 16 << 20, **fields}
         if self.in_containers:
             body["image"] = "busybox"
-        return int(self.ask(home, self.ana).post("/v1/jobs", body).json()["id"])
+        return int(self.client(home, self.ana).post("/v1/jobs", body).json()["id"])
 
-    def explain(self, asked: str, job: int) -> str:
+    def explain(self, via_node: str, job: int) -> str:
         """Why it waits, once that is known."""
 
         def reasons() -> list[dict[str, str]]:
-            reasons: list[dict[str, str]] = self.ask(asked, self.ana).get(f"/v1/jobs/{job}/explain").json()["reasons"]
+            reasons: list[dict[str, str]] = (
+                self.client(via_node, self.ana).get(f"/v1/jobs/{job}/explain").json()["reasons"]
+            )
             return reasons
 
         return "; ".join(each["text"] for each in eventually("a reason", reasons))

@@ -16,7 +16,7 @@ PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
 
 
-def export(folder: Path, commit: str = COMMITS[0]) -> str:
+def export(directory: Path, commit: str = COMMITS[0]) -> str:
     """Write the released packages into a folder; return why that can't be done, if it can't."""
     try:
         archive = subprocess.run(
@@ -26,7 +26,7 @@ def export(folder: Path, commit: str = COMMITS[0]) -> str:
         return f"no git: {error.strerror}"
     if archive.returncode != 0:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return ""
 
 

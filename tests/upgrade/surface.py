@@ -23,7 +23,7 @@ from msgspec import inspect as types
 Rows = Iterator[tuple[str, dict[str, Any]]]
 
 
-def first(*modules: str) -> Any:
+def import_first(*modules: str) -> Any:
     """Import the module that this code has: the present one goes first."""
     for name in modules[:-1]:
         with suppress(ImportError):
@@ -34,7 +34,7 @@ def first(*modules: str) -> Any:
 def commands(command: click.Command, path: str = "fofoca") -> Rows:
     """Each command's options by each of their names, and its arguments by their places."""
     context = click.Context(command)
-    place = 0
+    position = 0
     for each in command.params:
         argument = isinstance(each, click.Argument)
         facts = {
@@ -43,9 +43,9 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
             "many": each.multiple if isinstance(each, click.Option) else each.nargs == -1,
             "needed": each.required,
         }
-        for name in [f"argument {place}"] if argument else [*each.opts, *each.secondary_opts]:
+        for name in [f"argument {position}"] if argument else [*each.opts, *each.secondary_opts]:
             yield f"{path} {name}", facts
-        place += argument
+        position += argument
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             inner = command.get_command(context, name)
@@ -64,24 +64,24 @@ def requests() -> Rows:
 def documents() -> Rows:
     """The fields of what is sent to nodes, and of what they answer."""
     yield from struct(
-        first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
+        import_first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
     )
     documents = {
-        **vars(first("node.api.workloads.sites", "node.api.sites")),
-        **vars(first("node.api.schema.documents", "node.api.documents")),
+        **vars(import_first("node.api.workloads.sites", "node.api.sites")),
+        **vars(import_first("node.api.schema.documents", "node.api.documents")),
     }
     for name, kind in documents.items():
         if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and name.endswith("Document"):
             yield from struct(kind, f"answered {name}")
 
 
-def written() -> Rows:
+def file_formats() -> Rows:
     """The fields of what people write into files, and into the cluster's settings."""
-    catalogue = first("node.gateway.proxy.catalogue", "node.door.catalogue")
+    catalogue = import_first("node.gateway.proxy.catalogue", "node.door.catalogue")
     yield from struct(catalogue.App, "written application")
     yield from struct(import_module("sim.traces.mapped").Mapping, "written mapping")
-    yield from struct(first("sim.planning.cluster", "sim.cluster").NodeType, "written node")
-    for name, kind in first("scheduler.model.settings", "scheduler.settings").KINDS.items():
+    yield from struct(import_first("sim.planning.cluster", "sim.cluster").NodeType, "written node")
+    for name, kind in import_first("scheduler.model.settings", "scheduler.settings").KINDS.items():
         yield from struct(kind, f"written {name}")
 
 
@@ -124,25 +124,25 @@ def kinds(kind: types.Type) -> Iterator[str]:
 def settings() -> Rows:
     """Each setting with values that are sound: its default, its bounds, its choices."""
     config, declared = (
-        first("node.base.config.agent", "node.config.agent", "node.config"),
-        first("node.base.config.section", "node.config.section", "node.settings"),
+        import_first("node.base.config.agent", "node.config.agent", "node.config"),
+        import_first("node.base.config.section", "node.config.section", "node.settings"),
     )
     for section in config.all_sections():
         for field, _ in declared.fields_of(section):
-            told = declared.declaration_of(field)
+            declaration = declared.declaration_of(field)
             default = field.default if field.default is not dataclasses.MISSING else None
-            values = [default, told.low, told.high, *told.choices]
+            values = [default, declaration.low, declaration.high, *declaration.choices]
             yield (
                 f"setting {section.section}.{field.name}",
-                {"sound": [each for each in values if each is not None and takes(section, {field.name: each})]},
+                {"sound": [each for each in values if each is not None and accepts(section, {field.name: each})]},
             )
 
 
-def takes(section: Any, table: dict[str, Any]) -> bool:
+def accepts(section: Any, table: dict[str, Any]) -> bool:
     """Whether this is a sound section of a file."""
     try:
         section.read(table)
-    except first("node.base.errors", "node.errors").InvalidConfig:
+    except import_first("node.base.errors", "node.errors").InvalidConfig:
         return False
     return True
 
@@ -151,20 +151,20 @@ def library() -> Rows:
     """What `sim` exports, with the names and the order of what it is called with, and what its values have."""
     sim = import_module("sim")
     for name in sim.__all__:
-        thing = getattr(sim, name)
+        exported = getattr(sim, name)
         try:
-            parameters = list(inspect.signature(thing).parameters.values())
+            parameters = list(inspect.signature(exported).parameters.values())
         except ValueError:  # an exception without any of its own
             parameters = []
         called = [
             {"name": each.name, "kind": each.kind.name, "needed": each.default is each.empty} for each in parameters
         ]
-        yield f"sim.{name}", {"called": called, "unpacked": len(getattr(thing, "_fields", ()))}
-        for member in (member for member in dir(thing) if inspect.isclass(thing) and member[0] != "_"):
+        yield f"sim.{name}", {"called": called, "unpacked": len(getattr(exported, "_fields", ()))}
+        for member in (member for member in dir(exported) if inspect.isclass(exported) and member[0] != "_"):
             yield f"sim.{name}.{member}", {}
 
 
 if __name__ == "__main__":
     program = import_module("node.cli.program").program
-    everything = chain(commands(program), requests(), documents(), written(), settings(), library())
+    everything = chain(commands(program), requests(), documents(), file_formats(), settings(), library())
     json.dump(dict(everything), sys.stdout)

@@ -32,11 +32,19 @@ SETTINGS = {
     "ranking/default": {"half_life_s": 1000.0},
     "preemption/default": {"mode": "requeue", "run_min_s": 5.0},
 }
-PLACES = ("/v1/jobs", "/v1/settings", "/v1/images", "/v1/nodes/n1/history", "/v1/usage", "/v1/usage?by=job", "/v1/keys")
+API_PATHS = (
+    "/v1/jobs",
+    "/v1/settings",
+    "/v1/images",
+    "/v1/nodes/n1/history",
+    "/v1/usage",
+    "/v1/usage?by=job",
+    "/v1/keys",
+)
 KEYED = {"name": "keyed", "argv": ["true"]}
-PASSING = {"reason", "waits_for", "last_used_unix_s"}
+VOLATILE_FIELDS = {"reason", "waits_for", "last_used_unix_s"}
 """Fields that tell of the moment at which one asks."""
-HEARING_S = 1.0
+START_TOLERANCE_S = 1.0
 """A task has started when its agent hears of it; a restarted agent has the moment from the container's files."""
 
 
@@ -45,14 +53,14 @@ class Stored:
     """An agent's data directory, and what the released agent said of it before it ended."""
 
     agent: AgentProcess
-    said: dict[str, Any]
+    responses: dict[str, Any]
     jobs: dict[str, int]
 
 
-def ask(agent: AgentProcess, method: str, path: str, body: bytes | Any = None, **headers: str) -> Any:
+def call_api(agent: AgentProcess, method: str, path: str, body: bytes | Any = None, **headers: str) -> Any:
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    return agent._ask(urllib.request.Request(agent.url + path, data, named, method=method))
+    return agent._request_json(urllib.request.Request(agent.url + path, data, named, method=method))
 
 
 def submit_all(agent: AgentProcess) -> dict[str, int]:
@@ -66,7 +74,7 @@ def submit_all(agent: AgentProcess) -> dict[str, int]:
         agent.wait(job)
     long = {"argv": ["sleep", "1000"]}
     first = agent.submit(name="service", kind="service", cpu_milli=300, **long)
-    lasting = {
+    unfinished = {
         "service": first,
         "single": agent.submit(name="single", on_lost="single", cpu_milli=300, **long),
         "cancelled": agent.submit(name="cancelled", argv=["true"], queueing={"hold": True}),
@@ -74,62 +82,64 @@ def submit_all(agent: AgentProcess) -> dict[str, int]:
         "dependent": agent.submit(name="dependent", queueing={"after": [{"kind": "afterok", "job": first}]}, **long),
         "later": agent.submit(name="later", queueing={"begin_unix_s": 4e9, "account": "physics"}, **long),
         "waiting": agent.submit(name="waiting", cpu_milli=900, gang={"nodes": 1, "tasks_per_node": 1}, **long),
-        "keyed": ask(agent, "POST", "/v1/jobs", KEYED, idempotency_key="one")["id"],
+        "keyed": call_api(agent, "POST", "/v1/jobs", KEYED, idempotency_key="one")["id"],
     }
-    agent.cancel(lasting["cancelled"])
-    eventually("both run", lambda: all(agent.task(lasting[one])["state"] == "running" for one in ("service", "single")))
-    return {**ended, **lasting}
+    agent.cancel(unfinished["cancelled"])
+    eventually(
+        "both run", lambda: all(agent.task(unfinished[one])["state"] == "running" for one in ("service", "single"))
+    )
+    return {**ended, **unfinished}
 
 
 def archive() -> bytes:
     """An image of one file."""
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w") as files:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as files:
         entry = tarfile.TarInfo("etc/motd")
         entry.size = 5
         files.addfile(entry, io.BytesIO(b"hello"))
-    return packed.getvalue()
+    return buffer.getvalue()
 
 
-def said_by(agent: AgentProcess, jobs: dict[str, int]) -> dict[str, Any]:
+def collect_responses(agent: AgentProcess, jobs: dict[str, int]) -> dict[str, Any]:
     """All answers that should outlast the agent, of these jobs."""
-    said = {place: agent.get(place) for place in (*PLACES, *(f"/v1/jobs/{job}" for job in jobs.values()))}
-    said["/v1/jobs"] = [job for job in said["/v1/jobs"] if job["id"] in jobs.values()]
+    responses = {path: agent.get(path) for path in (*API_PATHS, *(f"/v1/jobs/{job}" for job in jobs.values()))}
+    responses["/v1/jobs"] = [job for job in responses["/v1/jobs"] if job["id"] in jobs.values()]
     for name in ("succeeded", "failed"):
         request = urllib.request.Request(f"{agent.url}/v1/jobs/{jobs[name]}/logs")
         request.add_header("authorization", f"Bearer {agent.token}")
-        said[f"the output of {name}"] = urllib.request.urlopen(request, timeout=10).read().decode()
-    said["accepting"] = [node["accepting"] for node in agent.get("/v1/nodes")]
-    return said
+        responses[f"the output of {name}"] = urllib.request.urlopen(request, timeout=10).read().decode()
+    responses["accepting"] = [node["accepting"] for node in agent.get("/v1/nodes")]
+    return responses
 
 
-def differences(old: Any, new: Any, where: str = "") -> Iterator[str]:
+def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
     """What is gone or has changed; answers may have got more fields."""
     if isinstance(old, dict) and isinstance(new, dict):
-        for key in old.keys() - PASSING:
-            yield from differences(old[key], new.get(key, "nothing"), f"{where} {key}")
+        for key in old.keys() - VOLATILE_FIELDS:
+            yield from differences(old[key], new.get(key, "nothing"), f"{path} {key}")
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for number, (one, other) in enumerate(zip(old, new, strict=True)):
-            yield from differences(one, other, f"{where}[{number}]")
-    elif not says_the_same(old, new, where.rpartition(" ")[2]):
-        yield f"{where}: {old!r} became {new!r}"
+            yield from differences(one, other, f"{path}[{number}]")
+    elif not is_equivalent(old, new, path.rpartition(" ")[2]):
+        yield f"{path}: {old!r} became {new!r}"
 
 
-def says_the_same(old: Any, new: Any, field: str) -> bool:
+def is_equivalent(old: Any, new: Any, field: str) -> bool:
     """Sentences may say more than they did."""
     return bool(
         old == new
-        or (field == "started_unix_s" and abs(new - old) < HEARING_S)
+        or (field == "started_unix_s" and abs(new - old) < START_TOLERANCE_S)
         or (field == "why" and str(new).startswith(old))
     )
 
 
-def what_differs(stored: Stored) -> list[str]:
+def settled_differences(stored: Stored) -> list[str]:
     """Once an agent that was just started has found out what runs."""
     differing: list[str] = []
 
     def nothing_differs() -> bool:
-        differing[:] = differences(stored.said, said_by(stored.agent, stored.jobs))
+        differing[:] = differences(stored.responses, collect_responses(stored.agent, stored.jobs))
         return not differing
 
     with suppress(AssertionError):
@@ -139,7 +149,7 @@ def what_differs(stored: Stored) -> list[str]:
 
 @pytest.fixture(scope="module")
 def stored(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stored]:
-    agents = Agents(tmp_path_factory.mktemp("stored"), 1, sealed=True)
+    agents = Agents(tmp_path_factory.mktemp("stored"), 1, encrypted=True)
     agent = agents["n1"]
     agent.environment = released.environment(released_code)
     key = agent.config.with_suffix(".key")
@@ -149,11 +159,11 @@ def stored(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     try:
         agents.start()
         for name, fields in (SETTINGS | released.reservation(released_code)).items():
-            ask(agent, "PUT", f"/v1/settings/{name}", fields)
-        ask(agent, "PUT", "/v1/images/tools:1", archive())
+            call_api(agent, "PUT", f"/v1/settings/{name}", fields)
+        call_api(agent, "PUT", "/v1/images/tools:1", archive())
         jobs = submit_all(agent)
-        ask(agent, "POST", "/v1/nodes/n1/cordon", {})
-        yield Stored(agent, said_by(agent, jobs), jobs)
+        call_api(agent, "POST", "/v1/nodes/n1/cordon", {})
+        yield Stored(agent, collect_responses(agent, jobs), jobs)
     finally:
         agents.end()
 
@@ -165,58 +175,58 @@ def old_fofoca(code: Path, *words: object) -> str:
     return done.stdout.strip()
 
 
-def end(agent: AgentProcess, number: signal.Signals) -> None:
+def stop_agent(agent: AgentProcess, number: signal.Signals) -> None:
     agent.signal(number)
     eventually("it has ended", lambda: agent.returncode is not None)
 
 
-def run_present(agent: AgentProcess, number: signal.Signals) -> None:
+def restart_as_current(agent: AgentProcess, number: signal.Signals) -> None:
     """End whichever release runs, and go on with ours."""
-    end(agent, number)
+    stop_agent(agent, number)
     agent.environment = {}
     agent.start()
-    eventually("it serves", agent.answers, START_TIMEOUT_S)
+    eventually("it serves", agent.is_responding, START_TIMEOUT_S)
 
 
-def test_the_present_agent_has_all_that_a_killed_released_one_stored(stored: Stored) -> None:
+def test_current_agent_reads_everything_stored_by_killed_released_agent(stored: Stored) -> None:
     agent = stored.agent
-    run_present(agent, signal.SIGKILL)
-    assert what_differs(stored) == []
-    assert ask(agent, "POST", "/v1/jobs", KEYED, idempotency_key="one")["id"] == stored.jobs["keyed"]
+    restart_as_current(agent, signal.SIGKILL)
+    assert settled_differences(stored) == []
+    assert call_api(agent, "POST", "/v1/jobs", KEYED, idempotency_key="one")["id"] == stored.jobs["keyed"]
     assert agent.submit(argv=["true"], queueing={"hold": True}) > max(stored.jobs.values()), "ids are given out once"
 
 
 @pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-get install etcd-server)")
-def test_a_record_of_a_released_home_moves_to_etcd_and_back_whole(stored: Stored, tmp_path: Path) -> None:
+def test_released_ledger_migrates_to_etcd_and_back_intact(stored: Stored, tmp_path: Path) -> None:
     agent, etcd = stored.agent, RealEtcd(tmp_path)
     before, log = agent.config.read_text(), agent.config.with_suffix(".log")
     try:
         etcd.start()
         for moves, kind in enumerate(("etcd", "sqlite"), start=1):
             agent.config.write_text(f'{before}[ledger]\nkind = "{kind}"\netcd_urls = ["{etcd.url}"]\n')
-            run_present(agent, signal.SIGTERM)
+            restart_as_current(agent, signal.SIGTERM)
             eventually("it has moved", lambda: log.read_text().count("record has moved") == moves)  # noqa: B023
-            assert what_differs(stored) == []
+            assert settled_differences(stored) == []
     finally:
         agent.config.write_text(before)
         etcd.stop()
-    run_present(agent, signal.SIGTERM)
-    assert what_differs(stored) == []
+    restart_as_current(agent, signal.SIGTERM)
+    assert settled_differences(stored) == []
 
 
-def test_a_released_agent_goes_on_with_it_or_says_why_not(stored: Stored, released_code: Path) -> None:
+def test_released_agent_reads_upgraded_directory_or_explains_refusal(stored: Stored, released_code: Path) -> None:
     agent = stored.agent
-    run_present(agent, signal.SIGTERM)
-    ask(agent, "PUT", "/v1/services/later", {"argv": ["sleep", "1000"], "cpu_milli": 50})
-    eventually("it has a job", lambda: ask(agent, "GET", "/v1/services/later")["instances"])
-    ask(agent, "PUT", "/v1/schedules/tick", {"argv": ["true"], "cpu_milli": 50, "every": "5s"})
-    eventually("it ran", lambda: ask(agent, "GET", "/v1/schedules/tick")["runs"])
-    end(agent, signal.SIGTERM)
+    restart_as_current(agent, signal.SIGTERM)
+    call_api(agent, "PUT", "/v1/services/later", {"argv": ["sleep", "1000"], "cpu_milli": 50})
+    eventually("it has a job", lambda: call_api(agent, "GET", "/v1/services/later")["instances"])
+    call_api(agent, "PUT", "/v1/schedules/tick", {"argv": ["true"], "cpu_milli": 50, "every": "5s"})
+    eventually("it ran", lambda: call_api(agent, "GET", "/v1/schedules/tick")["runs"])
+    stop_agent(agent, signal.SIGTERM)
     agent.environment = released.environment(released_code)
     agent.start()
-    eventually("it serves or has ended", lambda: agent.answers() or agent.returncode is not None, START_TIMEOUT_S)
+    eventually("it serves or has ended", lambda: agent.is_responding() or agent.returncode is not None, START_TIMEOUT_S)
     if agent.returncode is None:
-        assert what_differs(stored) == []
+        assert settled_differences(stored) == []
     else:
         assert agent.returncode == 2
         assert agent.log().splitlines()[-1].startswith("fofoca: ")

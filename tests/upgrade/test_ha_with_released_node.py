@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import ApiProblem
-from tests.end_to_end.command_line import eventually, remains_of
+from tests.end_to_end.command_line import eventually, lab_leftovers
 from tests.upgrade.mixed_lab import MixedLab
 from tests.upgrade.released import COMMITS
 
@@ -34,13 +34,13 @@ def lab(released_code: Path, tmp_path: Path) -> Iterator[MixedLab]:
         yield lab
     finally:
         lab.fofoca("lab", "down", timeout_s=120)
-    assert remains_of(name) == []
+    assert lab_leftovers(name) == []
 
 
-def test_a_host_is_lost_with_its_disk_and_no_job_is(lab: MixedLab) -> None:
-    eventually("all nodes see each other", lab.is_whole, 60)
-    said = lab.fofoca.ok("cluster", "protect", "--node-api", lab.url("n1"), timeout_s=200).out
-    assert "records are on n1, n2, n3; those submitted through n4 are still lost with their host" in said
+def test_no_job_is_lost_when_host_is_lost_with_its_disk(lab: MixedLab) -> None:
+    eventually("all nodes see each other", lab.has_converged, 60)
+    output = lab.fofoca.ok("cluster", "protect", "--node-api", lab.url("n1"), timeout_s=200).out
+    assert "records are on n1, n2, n3; those submitted through n4 are still lost with their host" in output
     jobs = {
         home: [lab.submit(home, argv=["sleep", "1"], cpu_milli=300) for _ in range(JOBS_EACH)] for home in lab.nodes
     }
@@ -48,13 +48,15 @@ def test_a_host_is_lost_with_its_disk_and_no_job_is(lab: MixedLab) -> None:
     lab.fofoca.ok("lab", "kill", "n3", "--host")
     shutil.rmtree(disk)
 
-    def states(asked: str) -> set[str]:
+    def states(via_node: str) -> set[str]:
         try:
-            return {lab.job(asked, job)["state"] for ids in jobs.values() for job in ids}
+            return {lab.job(via_node, job)["state"] for ids in jobs.values() for job in ids}
         except ApiProblem as problem:
             if problem.status < 500:
                 raise
             return {"its loss is not known yet"}
 
-    for asked in ("n1", RELEASED):
-        eventually(f"{asked} knows of all that they ended well", lambda node=asked: states(node) == {"succeeded"}, 120)
+    for via_node in ("n1", RELEASED):
+        eventually(
+            f"{via_node} knows of all that they ended well", lambda node=via_node: states(node) == {"succeeded"}, 120
+        )

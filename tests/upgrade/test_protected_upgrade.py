@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from node.containers.runtime.factory import lxc_obstacles
-from tests.end_to_end.command_line import eventually, remains_of
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.command_line import eventually, lab_leftovers
 from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.upgrade.released import COMMITS
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)"),
-    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+    pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
     pytest.mark.parametrize("released_code", COMMITS[2:], indirect=True, scope="module", ids=lambda each: each[:7]),
 ]
 SMALL = ("--image", "busybox", "--cpu", "100m", "--memory", "32M")
@@ -51,7 +51,7 @@ def start_array(lab: MixedLab) -> int:
 
 
 def cluster_is_healthy(lab: MixedLab) -> bool:
-    return all(lab.ask(name).get("/v1/cluster").json()["hosts_that_may_be_lost"] == 1 for name in NODES)
+    return all(lab.client(name).get("/v1/cluster").json()["hosts_that_may_be_lost"] == 1 for name in NODES)
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,7 @@ def upgraded(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> I
         yield Upgraded(lab, array, held, scheduled)
     finally:
         lab.fofoca("lab", "down", timeout_s=120)
-    assert remains_of(name) == []
+    assert lab_leftovers(name) == []
 
 
 def test_jobs_in_the_managed_etcd_survive(upgraded: Upgraded) -> None:
@@ -94,7 +94,7 @@ def test_a_schedule_keeps_its_history_and_runs(upgraded: Upgraded) -> None:
     lab = upgraded.lab
 
     def schedule() -> Any:
-        return lab.ask("n2").get(SCHEDULE).json()
+        return lab.client("n2").get(SCHEDULE).json()
 
     eventually("it lists the old run", lambda: [run["job"] for run in schedule()["runs"]] == [upgraded.scheduled], 60)
     assert schedule()["every"] == "0 0 1 1 *"

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.model.codec import encode
 from scheduler.model.job import JobSpec
-from scheduler.model.messages import ServiceTold
+from scheduler.model.messages import ServiceUpdate
 from scheduler.model.options import OPTIONS, Option
 from scheduler.model.service import Service, ServiceEntry, ServiceVersion
 from scheduler.model.spec.files import Config
@@ -42,7 +42,7 @@ SAMPLES: dict[str, Any] = {
 }
 
 
-def using(option: Option) -> JobSpec:
+def spec_using(option: Option) -> JobSpec:
     """A service's spec with an option that the first release does not know."""
     part, _, field = option.field.partition(".")
     old = getattr(WEB, part)
@@ -52,30 +52,31 @@ def using(option: Option) -> JobSpec:
     return replace(WEB, **{part: replace(old, **{field: value})})
 
 
-def told(spec: JobSpec) -> str:
+def encode_service(spec: JobSpec) -> str:
     service = Service("ana", "web", 1, "n1", (ServiceVersion(1, spec),), 1)
-    (message,) = encode([ServiceTold(ServiceEntry("ana/web", 2, 1, service))])
+    (message,) = encode([ServiceUpdate(ServiceEntry("ana/web", 2, 1, service))])
     return message.hex()
 
 
-def test_options_that_no_release_reads_are_marked_as_such(tmp_path: Path) -> None:
-    if obstacle := released.export(tmp_path, released.COMMITS[1]):
-        pytest.skip(obstacle)
-    later = [each for each in OPTIONS if each.later]
+def test_options_that_no_release_decodes_are_marked_newest(tmp_path: Path) -> None:
+    if error := released.export(tmp_path, released.COMMITS[1]):
+        pytest.skip(error)
+    later = [each for each in OPTIONS if each.after_first_release]
     done = subprocess.run(
-        [sys.executable, "-c", READ], input="\n".join([told(WEB), *(told(using(each)) for each in later)]),
+        [sys.executable, "-c", READ], input="\n".join([encode_service(WEB),
+            *(encode_service(spec_using(each)) for each in later)]),
         env=released.environment(tmp_path), cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     plain, *read = done.stdout.split()
     assert plain == "read"
-    assert {each.field: each.newest for each in later} == {
-        each.field: answer == "refused" for each, answer in zip(later, read, strict=True)
+    assert {each.field: each.unreleased for each in later} == {
+        each.field: result == "refused" for each, result in zip(later, read, strict=True)
     }
 
 
-@pytest.mark.parametrize("option", [each for each in OPTIONS if each.newest], ids=lambda each: each.field)
-def test_an_option_that_no_release_knows_asks_for_a_node_that_does(option: Option) -> None:
+@pytest.mark.parametrize("option", [each for each in OPTIONS if each.unreleased], ids=lambda each: each.field)
+def test_newest_option_requires_node_that_supports_it(option: Option) -> None:
     assert option.needs is not None
     label, ability = option.needs
-    assert (label, (ability,)) in [(each.label, each.values) for each in requirements(using(option))]
+    assert (label, (ability,)) in [(each.label, each.values) for each in requirements(spec_using(option))]

@@ -17,7 +17,7 @@ import pytest
 
 from node.base.errors import ApiProblem
 from tests.end_to_end import gateway_client
-from tests.end_to_end.command_line import eventually, remains_of
+from tests.end_to_end.command_line import eventually, lab_leftovers
 from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.upgrade.released import COMMITS, reservation
 from tests.upgrade.workload import Workload
@@ -43,11 +43,11 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "licence/matlab": {"count": 1},
 }
 SITE = "b:u:shimoo:1"
-DOORS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
+GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 
 
 @dataclass(frozen=True)
-class Lasting:
+class Baseline:
     """What the released nodes said of things that no upgrade changes."""
 
     settings: list[dict[str, Any]]
@@ -56,19 +56,19 @@ class Lasting:
 
 
 def settings_at(lab: MixedLab, node: str) -> list[dict[str, Any]]:
-    settings: list[dict[str, Any]] = lab.ask(node).get("/v1/settings").json()
+    settings: list[dict[str, Any]] = lab.client(node).get("/v1/settings").json()
     return settings
 
 
 def images_at(lab: MixedLab, node: str) -> list[tuple[str, ...]]:
-    return [(image["name"], image["tag"], image["digest"]) for image in lab.ask(node).get("/v1/images").json()]
+    return [(image["name"], image["tag"], image["digest"]) for image in lab.client(node).get("/v1/images").json()]
 
 
 def visit(lab: MixedLab) -> Counter[str]:
     """What the site answers at all doors."""
     if not lab.in_containers:
         return Counter()
-    words = ["lab", "exec", "n1", "--", sys.executable, gateway_client.__file__, "many", 6, SITE, *DOORS]
+    words = ["lab", "exec", "n1", "--", sys.executable, gateway_client.__file__, "many", 6, SITE, *GATEWAYS]
     return Counter(lab.fofoca.ok(*words).json)
 
 
@@ -81,20 +81,20 @@ def lab(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         yield lab
     finally:
         lab.fofoca("lab", "down")
-    assert remains_of(name) == []
+    assert lab_leftovers(name) == []
 
 
 @pytest.fixture(scope="module")
-def lasting(lab: MixedLab, released_code: Path) -> Lasting:
+def lasting(lab: MixedLab, released_code: Path) -> Baseline:
     settings = SETTINGS | reservation(released_code)
     for name, fields in settings.items():
-        lab.ask("n2").put(f"/v1/settings/{name}", fields)
+        lab.client("n2").put(f"/v1/settings/{name}", fields)
     eventually("all know the settings", lambda: all(len(settings_at(lab, node)) == len(settings) for node in NODES))
-    return Lasting(settings_at(lab, "n2"), images_at(lab, "n2"), visit(lab))
+    return Baseline(settings_at(lab, "n2"), images_at(lab, "n2"), visit(lab))
 
 
 @pytest.fixture(scope="module")
-def work(request: pytest.FixtureRequest, lab: MixedLab, lasting: Lasting) -> Workload:
+def work(request: pytest.FixtureRequest, lab: MixedLab, lasting: Baseline) -> Workload:
     """What was submitted before the last step of the upgrade."""
     work = Workload(lab)
     work.submit()
@@ -102,34 +102,34 @@ def work(request: pytest.FixtureRequest, lab: MixedLab, lasting: Lasting) -> Wor
     return work
 
 
-def test_what_ran_runs_on_and_what_waited_waits(lab: MixedLab, work: Workload) -> None:
+def test_running_tasks_keep_running_and_pending_tasks_stay_pending(lab: MixedLab, work: Workload) -> None:
     # That a task has begun is in no ledger: its home, once back, hears it again from the task's node.
     for node in NODES:
-        eventually(f"{node} tells of all tasks as before", lambda asked=node: work.tasks(asked) == work.before)
+        eventually(f"{node} tells of all tasks as before", lambda via_node=node: work.tasks(via_node) == work.before)
     assert set(work.starts().values()) == {1}
 
 
-def test_settings_images_and_sites_are_as_they_were(lab: MixedLab, work: Workload, lasting: Lasting) -> None:
+def test_settings_images_and_sites_are_unchanged(lab: MixedLab, work: Workload, lasting: Baseline) -> None:
     for node in NODES:
         assert settings_at(lab, node) == lasting.settings
         assert images_at(lab, node) == lasting.images
     assert visit(lab) == lasting.site
 
 
-def test_every_node_runs_what_any_other_takes_and_any_tells_of_it(lab: MixedLab, work: Workload) -> None:
+def test_every_node_runs_and_serves_jobs_of_every_other_node(lab: MixedLab, work: Workload) -> None:
     jobs = {
-        (home, where): lab.submit(home, argv=["echo", home, where], constraints=[f"node={where}"], time_limit_s=60)
+        (home, target): lab.submit(home, argv=["echo", home, target], constraints=[f"node={target}"], time_limit_s=60)
         for home in NODES
-        for where in NODES
+        for target in NODES
     }
-    for (home, where), job in jobs.items():
-        (third, *_) = (node for node in NODES if node not in (home, where))
-        (task,) = lab.ask(third, lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["tasks"]
-        assert (task["state"], task["node"], task["attempt"]) == ("succeeded", where, 1), task
-        assert lab.ask(third, lab.ana).get(f"/v1/jobs/{job}/logs").body.decode() == f"{home} {where}\n"
+    for (home, target), job in jobs.items():
+        (third, *_) = (node for node in NODES if node not in (home, target))
+        (task,) = lab.client(third, lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["tasks"]
+        assert (task["state"], task["node"], task["attempt"]) == ("succeeded", target, 1), task
+        assert lab.client(third, lab.ana).get(f"/v1/jobs/{job}/logs").body.decode() == f"{home} {target}\n"
 
 
-def test_a_running_job_gets_more_time_or_is_told_that_its_node_can_not_give_it(
+def test_time_limit_is_extended_or_refused_if_node_is_too_old(
     lab: MixedLab, work: Workload, released_code: Path
 ) -> None:
     job = lab.submit("n1", argv=["sleep", "1000"], constraints=["node=n2"], time_limit_s=600)
@@ -137,28 +137,28 @@ def test_a_running_job_gets_more_time_or_is_told_that_its_node_can_not_give_it(
         eventually("it runs", lambda: lab.job("n1", job)["state"] == "running")
         refused = pytest.raises(ApiProblem, match="runs on n2, whose release can't change the time limit")
         with nullcontext() if "n2" in lab.present or released_code.name in COMMITS[2:] else refused:
-            lab.ask("n1").patch(f"/v1/jobs/{job}", {"time_limit_s": 900})
+            lab.client("n1").patch(f"/v1/jobs/{job}", {"time_limit_s": 900})
     finally:
-        lab.ask("n1").delete(f"/v1/jobs/{job}")
+        lab.client("n1").delete(f"/v1/jobs/{job}")
 
 
-def test_any_node_explains_hides_and_cancels_any_others_job(lab: MixedLab, work: Workload) -> None:
-    for home, asked in itertools.permutations(NODES, 2):
+def test_any_node_explains_hides_and_cancels_other_nodes_jobs(lab: MixedLab, work: Workload) -> None:
+    for home, via_node in itertools.permutations(NODES, 2):
         job = lab.submit(home, argv=["sleep", "1000"], cpu_milli=1900, time_limit_s=2000)
-        assert lab.explain(asked, job), "it waits, and any node knows why"
+        assert lab.explain(via_node, job), "it waits, and any node knows why"
         with pytest.raises(ApiProblem, match=f"no job {job}"):
-            lab.ask(asked, lab.bob).get(f"/v1/jobs/{job}")
-        lab.ask(asked, lab.ana).delete(f"/v1/jobs/{job}")
+            lab.client(via_node, lab.bob).get(f"/v1/jobs/{job}")
+        lab.client(via_node, lab.ana).delete(f"/v1/jobs/{job}")
         assert lab.job(home, job)["state"] == "cancelled"
 
 
-def test_the_other_versions_command_line_drives_each_node(lab: MixedLab, work: Workload) -> None:
+def test_other_versions_command_line_works_with_each_node(lab: MixedLab, work: Workload) -> None:
     for node in ("n1", "n2"):
         fofoca = lab.old_fofoca if node in lab.present else lab.fofoca
         at = ("--node-api", lab.url(node))
         image = ["--image", "busybox"] if lab.in_containers else []
-        said = fofoca.ok("run", *at, "--cpu", "20m", "--memory", "16M", *image, "--", "echo", "hello")
-        assert said.out == "hello\n"
+        result = fofoca.ok("run", *at, "--cpu", "20m", "--memory", "16M", *image, "--", "echo", "hello")
+        assert result.out == "hello\n"
         assert "started" in fofoca.ok("logs", *at, work.jobs["service"]).out
         if lab.in_containers:
             assert (
@@ -166,60 +166,60 @@ def test_the_other_versions_command_line_drives_each_node(lab: MixedLab, work: W
             )
 
 
-def test_what_the_first_release_can_not_do_is_done_by_newer_nodes_alone(
+def test_features_missing_in_first_release_run_only_on_newer_nodes(
     lab: MixedLab, work: Workload, released_code: Path
 ) -> None:
     """The queue's leader may be of either."""
     if not lab.in_containers or released_code.name != COMMITS[0]:
         return
     files = {"configs": [{"target": "/etc/greeting", "content": b64encode(b"hello").decode()}]}
-    asked = {"argv": ["cat", "/etc/greeting"], "files": files, "time_limit_s": 60}
-    jobs = {where: lab.submit("n1", **asked, constraints=[f"node={where}"]) for where in NODES}
-    ours, others = ([job for where, job in jobs.items() if (where in lab.present) is new] for new in (True, False))
+    spec = {"argv": ["cat", "/etc/greeting"], "files": files, "time_limit_s": 60}
+    jobs = {target: lab.submit("n1", **spec, constraints=[f"node={target}"]) for target in NODES}
+    ours, others = ([job for target, job in jobs.items() if (target in lab.present) is new] for new in (True, False))
     for job in ours:
-        assert lab.ask("n1", lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["state"] == "succeeded"
-        assert lab.ask("n1", lab.ana).get(f"/v1/jobs/{job}/logs").body == b"hello"
+        assert lab.client("n1", lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["state"] == "succeeded"
+        assert lab.client("n1", lab.ana).get(f"/v1/jobs/{job}/logs").body == b"hello"
     eventually("others wait for a node that can", lambda: all("configs" in lab.explain("n1", job) for job in others))
     for job in others:
-        lab.ask("n1", lab.ana).delete(f"/v1/jobs/{job}")
+        lab.client("n1", lab.ana).delete(f"/v1/jobs/{job}")
 
 
-def test_upgraded_nodes_run_jobs_by_the_clock_and_others_know_these_as_any(lab: MixedLab, work: Workload) -> None:
+def test_upgraded_nodes_run_schedules_and_all_nodes_serve_their_jobs(lab: MixedLab, work: Workload) -> None:
     node, *_ = sorted(lab.present)
     image = {"image": "busybox"} if lab.in_containers else {}
-    agents = lab.ask(node, lab.ana)
+    agents = lab.client(node, lab.ana)
     agents.put(
         "/v1/schedules/tick", {"argv": ["true"], "every": "5s", "cpu_milli": 20, "memory_bytes": 16 << 20, **image}
     )
 
     def runs() -> list[dict[str, Any]]:
-        told: list[dict[str, Any]] = agents.get("/v1/schedules/tick").json()["runs"]
-        return told
+        schedule_runs: list[dict[str, Any]] = agents.get("/v1/schedules/tick").json()["runs"]
+        return schedule_runs
 
     # Nodes that say nothing of schedules count until it is clear that they know none.
     eventually("it ran twice", lambda: len([run for run in runs() if run["state"] == "succeeded"]) >= 2, 120)
     agents.delete("/v1/schedules/tick")
     jobs = agents.get("/v1/jobs", name="tick").json()
-    for asked, run in itertools.product(NODES, jobs):
-        assert lab.ask(asked, lab.ana).get(f"/v1/jobs/{run['id']}").json()["name"] == "tick"
+    for via_node, run in itertools.product(NODES, jobs):
+        assert lab.client(via_node, lab.ana).get(f"/v1/jobs/{run['id']}").json()["name"] == "tick"
     assert len(jobs) >= 2
 
 
-def test_a_service_with_options_that_released_nodes_refuse_keeps_no_other_from_them(
+def test_service_with_new_options_does_not_hide_other_services_from_released_nodes(
     lab: MixedLab, work: Workload, released_code: Path
 ) -> None:
     if not lab.in_containers or released_code.name != COMMITS[1]:
         return
     (old,) = set(NODES) - lab.present
-    ours, theirs = (lab.ask(node, lab.ana) for node in ("n1", old))
+    ours, theirs = (lab.client(node, lab.ana) for node in ("n1", old))
     small = {"image": "busybox", "argv": ["sleep", "1000"], "cpu_milli": 20, "memory_bytes": 16 << 20}
     newest = {"life": {"init": True}, "networking": {"hosts": ["db=10.0.0.1"]}, "security": {"user": "nobody"}}
     ours.put("/v1/services/newest", {**small, **newest})
     eventually("it runs", lambda: ours.get("/v1/services/newest").json()["state"] == "healthy", 60)
-    lab.end_agent(old)
+    lab.stop_agent(old)
     ours.put("/v1/services/plain", small)  # which the old node will be told in one message with the other
-    lab.begin_agent(old)
-    eventually("all nodes see each other", lab.is_whole, 60)
+    lab.start_agent(old)
+    eventually("all nodes see each other", lab.has_converged, 60)
     eventually(
         "it hears of the one", lambda: [each["name"] for each in theirs.get("/v1/services").json()] == ["plain"], 60
     )
@@ -227,6 +227,6 @@ def test_a_service_with_options_that_released_nodes_refuse_keeps_no_other_from_t
         ours.delete(f"/v1/services/{name}")
 
 
-def test_all_that_was_submitted_before_ends_as_it_should(lab: MixedLab, work: Workload) -> None:
+def test_all_jobs_submitted_before_upgrade_succeed(lab: MixedLab, work: Workload) -> None:
     assert work.end() == dict.fromkeys(work.jobs, "succeeded")
     assert set(work.starts().values()) == {1}

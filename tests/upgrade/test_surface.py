@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from node.base.config.agent import all_sections
-from scheduler.home.retention import LATER
+from scheduler.home.retention import NEWER_FIELDS
 from tests.upgrade import released
-from tests.upgrade.surface import takes
+from tests.upgrade.surface import accepts
 
 Surface = dict[str, dict[str, Any]]
 SCRIPT = Path(__file__).with_name("surface.py")
@@ -45,15 +45,15 @@ def now() -> Surface:
 
 
 @pytest.mark.parametrize("released_code", released.COMMITS[:1], indirect=True)
-def test_ended_jobs_keep_nothing_for_which_the_released_agent_refuses_a_ledger(before: Surface, now: Surface) -> None:
+def test_finished_jobs_store_no_field_that_released_agent_rejects(before: Surface, now: Surface) -> None:
     """It takes no part of a job with a field that it does not know."""
     sent = re.compile(r"sent job\.(\w+)\.\w+")
     later = {name.removeprefix("sent job.") for name in now.keys() - before.keys() if sent.fullmatch(name)}
     parts = {match[1] for match in map(sent.fullmatch, before) if match}
-    assert {name for name in later if name.partition(".")[0] in parts} == {"".join(each) for each in LATER}
+    assert {name for name in later if name.partition(".")[0] in parts} == {"".join(each) for each in NEWER_FIELDS}
 
 
-def broken(name: str, then: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
+def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
     """What somebody who counts on a row finds otherwise."""
     if name.startswith("answered ") and then:
         if new := set(now["kinds"]) - set(then["kinds"]):
@@ -63,12 +63,12 @@ def broken(name: str, then: dict[str, Any], now: dict[str, Any]) -> Iterator[str
         return
     if now.get("needed") and not then["needed"]:
         yield "must be given"
-    for what in ("choices", "kinds"):
-        if gone := set(then.get(what, ())) - set(now.get(what, ())):
+    for key in ("choices", "kinds"):
+        if gone := set(then.get(key, ())) - set(now.get(key, ())):
             yield f"may not be {gone}"
-    for what in ("takes", "many", "unpacked"):
-        if then.get(what) != now.get(what) and then.get(what) is not False:
-            yield f"{what} {now[what]}, not {then[what]}"
+    for key in ("takes", "many", "unpacked"):
+        if then.get(key) != now.get(key) and then.get(key) is not False:
+            yield f"{key} {now[key]}, not {then[key]}"
     if "called" in then:
         more = now["called"][len(then["called"]) :]
         if [each["name"] for each in then["called"]] != [each["name"] for each in now["called"][: len(then["called"])]]:
@@ -76,36 +76,38 @@ def broken(name: str, then: dict[str, Any], now: dict[str, Any]) -> Iterator[str
         yield from (f"needs {each['name']}" for each in more if each["needed"] and each["kind"][:4] != "VAR_")
 
 
-def test_everything_released_is_still_there_and_takes_what_it_took(before: Surface, now: Surface) -> None:
+def test_every_released_name_exists_and_accepts_same_input(before: Surface, now: Surface) -> None:
     assert len(before) > 1000
     assert [name for name in before if name not in now] == []
-    assert [f"{name}: {why}" for name, then in before.items() for why in broken(name, then, now[name])] == []
+    assert [
+        f"{name}: {change}" for name, then in before.items() for change in incompatibilities(name, then, now[name])
+    ] == []
 
 
-def test_nothing_released_needs_more_than_it_did(before: Surface, now: Surface) -> None:
+def test_released_interfaces_have_no_new_required_input(before: Surface, now: Surface) -> None:
     """New commands and tables may."""
     new = [name for name, facts in now.items() if name not in before and facts.get("needed")]
-    wholes = [re.sub(r"(\.\w+| argument \d+| -\S+)$", "", name) for name in new if name[:9] != "answered "]
-    assert set(wholes) & set(before) == set()
+    parents = [re.sub(r"(\.\w+| argument \d+| -\S+)$", "", name) for name in new if name[:9] != "answered "]
+    assert set(parents) & set(before) == set()
 
 
-def test_a_configuration_file_of_then_is_one_now(before: Surface) -> None:
+def test_released_configuration_values_are_still_valid(before: Surface) -> None:
     sections = {section.section: section for section in all_sections()}
     refused = []
     for name, facts in before.items():
         if name.startswith("setting "):
             section, _, field = name.removeprefix("setting ").partition(".")
             for value in facts["sound"]:
-                refused += [] if takes(sections[section], {field: value}) else [f"{name} = {value}"]
+                refused += [] if accepts(sections[section], {field: value}) else [f"{name} = {value}"]
     assert refused == []
 
 
-def test_the_manual_names_the_released_commits() -> None:
+def test_manual_lists_released_commits() -> None:
     text = (released.REPOSITORY / "docs" / "upgrading.md").read_text()
     assert [commit for commit in released.COMMITS if f"`{commit[:7]}`" not in text] == []
 
 
-def test_what_the_manual_imported_can_be_imported() -> None:
+def test_import_paths_from_released_manual_still_work() -> None:
     for module, names in {
         "scheduler.backfill": ("Easy",),
         "scheduler.model": ("JobSpec", "Report", "Resources"),

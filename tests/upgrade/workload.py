@@ -9,7 +9,7 @@ from uuid import uuid4
 from tests.end_to_end.command_line import eventually
 from tests.upgrade.mixed_lab import MixedLab
 
-LASTING = (
+RUN_UNTIL_END_FILE = (
     'echo started; echo >>"$SHARED/$FOFOCA_JOB_ID.$FOFOCA_TASK_INDEX"; '
     'until [ -e "$SHARED/$END" ]; do sleep 0.3; done; echo ended'
 )
@@ -41,10 +41,10 @@ class Workload:
         try:
             eventually("all that can run runs", lambda: len(self.starts()) == RUNNING, 60)
         except AssertionError:
-            why = f"only {sorted(self.starts())} run: {self._waiting()}"
+            message = f"only {sorted(self.starts())} run: {self._waiting()}"
             for job in self.jobs.values():  # or a second try would have no room
-                self._lab.ask("n1", self._lab.ana).delete(f"/v1/jobs/{job}")
-            raise AssertionError(why) from None
+                self._lab.client("n1", self._lab.ana).delete(f"/v1/jobs/{job}")
+            raise AssertionError(message) from None
         self._submit("waiting", "n2", cpu_milli=1900)
         self.before = self.tasks("n1")
 
@@ -53,7 +53,7 @@ class Workload:
         self.jobs[name] = self._lab.submit(
             home,
             name=name,
-            argv=["sh", "-c", LASTING],
+            argv=["sh", "-c", RUN_UNTIL_END_FILE],
             env={"SHARED": str(self._shared), "END": self._end.name},
             constraints=[f"node={on}"] if on else [],
             files={"volumes": [volume] if self._lab.in_containers else []},
@@ -62,16 +62,18 @@ class Workload:
 
     def _waiting(self) -> dict[str, Any]:
         """What their homes say of the jobs that have not begun."""
-        asked = self._lab.ask("n1", self._lab.ana)
+        client = self._lab.client("n1", self._lab.ana)
         jobs = {name: job for name, job in self.jobs.items() if not list(self._shared.glob(f"{job}.*"))}
-        why = {name: asked.get(f"/v1/jobs/{job}/explain").json()["summary"] for name, job in jobs.items()}
-        return {"queue": self._lab.ask("n1").get("/v1/queue").json(), **why}
+        explanations = {name: client.get(f"/v1/jobs/{job}/explain").json()["summary"] for name, job in jobs.items()}
+        return {"queue": self._lab.client("n1").get("/v1/queue").json(), **explanations}
 
-    def tasks(self, asked: str) -> dict[str, list[dict[str, Any]]]:
+    def tasks(self, via_node: str) -> dict[str, list[dict[str, Any]]]:
         """What stays the same of tasks that are left alone, as a node tells it."""
-        kept = ("index", "state", "node", "attempt", "addresses")
-        tasks_by_job = {name: self._lab.job(asked, job)["tasks"] for name, job in self.jobs.items()}
-        return {name: [{key: task[key] for key in kept} for task in tasks] for name, tasks in tasks_by_job.items()}
+        stable_fields = ("index", "state", "node", "attempt", "addresses")
+        tasks_by_job = {name: self._lab.job(via_node, job)["tasks"] for name, job in self.jobs.items()}
+        return {
+            name: [{key: task[key] for key in stable_fields} for task in tasks] for name, tasks in tasks_by_job.items()
+        }
 
     def starts(self) -> dict[str, int]:
         """How often each task that has started did so, by JOB.INDEX."""
@@ -81,7 +83,7 @@ class Workload:
     def end(self) -> dict[str, str]:
         """Let everything end by itself; the states."""
         self._end.touch()
-        self._lab.ask("n3", self._lab.ana).post(f"/v1/jobs/{self.jobs['held']}/release", {})
+        self._lab.client("n3", self._lab.ana).post(f"/v1/jobs/{self.jobs['held']}/release", {})
 
         def states() -> dict[str, str]:
             return {name: self._lab.job("n2", job)["state"] for name, job in self.jobs.items()}

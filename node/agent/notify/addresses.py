@@ -21,25 +21,25 @@ else:
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-CLOUDS = tuple(map(ip_network, ("100.100.100.200/32", "192.0.0.0/24", "fd00:ec2::/32")))
+CLOUD_METADATA_NETWORKS = tuple(map(ip_network, ("100.100.100.200/32", "192.0.0.0/24", "fd00:ec2::/32")))
 """Metadata services of clouds, beside link-local addresses."""
-TRANSLATED = tuple(map(ip_network, ("64:ff9b::/96", "64:ff9b:1::/48", "2002::/16", "2001::/32")))
+TRANSLATED_NETWORKS = tuple(map(ip_network, ("64:ff9b::/96", "64:ff9b:1::/48", "2002::/16", "2001::/32")))
 """IPv6 addresses that are translated to IPv4 ones."""
 
 
-def own_addresses() -> frozenset[str]:
+def local_addresses() -> frozenset[str]:
     return frozenset(
         each.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for each in addresses
     )
 
 
-class Reachable(msgspec.Struct, frozen=True):
+class AddressPolicy(msgspec.Struct, frozen=True):
     """The addresses that may be called. `networks`: always allowed, by the operator."""
 
     networks: Sequence[Network] = ()
-    own: Callable[[], Collection[str]] = own_addresses
+    own: Callable[[], Collection[str]] = local_addresses
 
-    def why_not(self, text: str) -> str:
+    def blocked_reason(self, text: str) -> str:
         """Return why an address is not called, "" if it may be."""
         address: Address = ip_address(text.partition("%")[0])
         if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -49,6 +49,9 @@ class Reachable(msgspec.Struct, frozen=True):
         if address.is_loopback or str(address) in self.own():
             return f"{address} is an address of this host and is not in notify.url_networks"
         special = address.is_link_local or address.is_multicast or address.is_unspecified or address.is_reserved
-        if special or any(address.version == each.version and address in each for each in (*CLOUDS, *TRANSLATED)):
+        if special or any(
+            address.version == each.version and address in each
+            for each in (*CLOUD_METADATA_NETWORKS, *TRANSLATED_NETWORKS)
+        ):
             return f"{address} is a special-purpose address and is not in notify.url_networks"
         return ""

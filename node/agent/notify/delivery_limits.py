@@ -13,14 +13,14 @@ import trio
 AT_ONCE_MAX, OWNER_AT_ONCE_MAX, RECEIVER_AT_ONCE_MAX = 64, 8, 2
 
 
-class Turns:
+class DeliveryLimiter:
     """A limit exists only while something waits for it."""
 
     def __init__(self) -> None:
         self._limits: dict[Hashable, trio.CapacityLimiter] = {}
 
     @asynccontextmanager
-    async def turn(self, owner: str, receiver: str) -> AsyncIterator[None]:
+    async def slot(self, owner: str, receiver: str) -> AsyncIterator[None]:
         """Wait for the receiver first, so that a waiting notification takes no place from others."""
         async with (
             self._limit((owner, receiver), RECEIVER_AT_ONCE_MAX),

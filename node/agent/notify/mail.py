@@ -11,7 +11,7 @@ from email.policy import compat32
 
 import trio
 
-from node.agent.notify.web import NotTold
+from node.agent.notify.web import DeliveryError
 from node.base.plain_text import printable
 
 SENDMAIL = "/usr/sbin/sendmail"
@@ -28,13 +28,16 @@ def message(to: str, subject: str, lines: Sequence[str]) -> bytes:
     """Return a mail. Its subject has the job's name, which can't add headers."""
     texts = [printable(line) for line in lines]
     simple = all(line.isascii() and len(line) <= LINE_LENGTH_MAX for line in texts)
-    made = MIMEText("\n".join(texts) + "\n", "plain", "us-ascii" if simple else UTF8)  # type: ignore[arg-type]
-    about = printable(" ".join(subject.split()))
+    email_message = MIMEText("\n".join(texts) + "\n", "plain", "us-ascii" if simple else UTF8)  # type: ignore[arg-type]
+    clean_subject = printable(" ".join(subject.split()))
     # EmailMessage would take encoded words in it for what they encode, line ends too.
-    plain = about.isascii() and "=?" not in about
-    made["To"], made["Subject"] = to, about if plain else Header(about, "utf-8", LINE_LENGTH_MAX)  # type: ignore[assignment]
-    made["Auto-Submitted"] = "auto-generated"
-    return made.as_bytes(policy=compat32.clone(max_line_length=LINE_LENGTH_MAX))
+    plain = clean_subject.isascii() and "=?" not in clean_subject
+    email_message["To"], email_message["Subject"] = (
+        to,
+        clean_subject if plain else Header(clean_subject, "utf-8", LINE_LENGTH_MAX),
+    )  # type: ignore[assignment]
+    email_message["Auto-Submitted"] = "auto-generated"
+    return email_message.as_bytes(policy=compat32.clone(max_line_length=LINE_LENGTH_MAX))
 
 
 async def send(program: str | None, to: str, subject: str, lines: Sequence[str]) -> None:
@@ -46,13 +49,13 @@ async def send(program: str | None, to: str, subject: str, lines: Sequence[str])
                 [path, "-i", "--", to], stdin=content, capture_stdout=True, capture_stderr=True, check=False
             )
     except trio.TooSlowError:
-        raise NotTold(f"{path} timed out after {TIMEOUT_S:g} s", later=True) from None
+        raise DeliveryError(f"{path} timed out after {TIMEOUT_S:g} s", retryable=True) from None
     except OSError as error:
-        raise NotTold(f"cannot run {path} (notify.sendmail): {error.strerror}", later=False) from None
+        raise DeliveryError(f"cannot run {path} (notify.sendmail): {error.strerror}", retryable=False) from None
     if done.returncode:
-        raise NotTold(_why(done), later=done.returncode == TRY_LATER)
+        raise DeliveryError(_failure_reason(done), retryable=done.returncode == TRY_LATER)
 
 
-def _why(done: subprocess.CompletedProcess[bytes]) -> str:
-    said = (done.stderr or done.stdout or b"").decode(errors="replace").strip().splitlines()
-    return f"exit code {done.returncode}: {said[-1] if said else 'no output'}"
+def _failure_reason(done: subprocess.CompletedProcess[bytes]) -> str:
+    output_lines = (done.stderr or done.stdout or b"").decode(errors="replace").strip().splitlines()
+    return f"exit code {done.returncode}: {output_lines[-1] if output_lines else 'no output'}"

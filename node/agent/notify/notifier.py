@@ -19,16 +19,16 @@ import msgspec
 import trio
 
 from node.agent.notify import texts, web
-from node.agent.notify.addresses import Reachable
-from node.agent.notify.delivery_limits import Turns
-from node.agent.notify.web import NotTold
+from node.agent.notify.addresses import AddressPolicy
+from node.agent.notify.delivery_limits import DeliveryLimiter
+from node.agent.notify.web import DeliveryError
 from node.base import logs
 from node.base.config.notify import NotifySection
 from node.base.errors import InvalidValue
 from node.base.host.durable_file import write_durably
 from node.base.host.set_aside import is_set_aside, set_aside_if_damaged
 from node.base.lazy_module import lazy_module
-from scheduler.core.shares import may_have_more
+from scheduler.core.shares import is_below_threshold
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec
@@ -42,17 +42,17 @@ if TYPE_CHECKING:
 else:
     mail = lazy_module("node.agent.notify.mail")
 
-PAUSES_S = (5.0, 60.0, 600.0)
+RETRY_DELAYS_S = (5.0, 60.0, 600.0)
 """The pauses between tries; there is one more try than pauses."""
 WAITING_MAX = 10_000
-TOLD_MAX = 10_000
-TASKS_TOLD_MAX = 100
-FORGOTTEN_S = 86_400.0
+DEDUPLICATION_MAX = 10_000
+TASKS_INCLUDED_MAX = 100
+EXPIRY_S = 86_400.0
 
 log = logs.get("notify")
 
 
-class Word(msgspec.Struct, frozen=True):
+class Notification(msgspec.Struct, frozen=True):
     """One notification and its receiver: a URL, or with `subject` a mail address. `owner`: of the job."""
 
     key: str
@@ -69,7 +69,7 @@ class Word(msgspec.Struct, frozen=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Word).decode
+_decode = msgspec.json.Decoder(Notification).decode
 
 
 class Notifier:
@@ -77,20 +77,20 @@ class Notifier:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         settings: NotifySection,
         cluster: str,
         spec: Callable[[int], JobSpec],
         jobs: Callable[[JobFilter], Sequence[JobSummary]],
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._settings = settings
         self._cluster = cluster
         self._spec = spec
         self._jobs = jobs
-        self._reachable = Reachable([ip_network(text) for text in settings.url_networks])
-        self._told: dict[tuple[int, Occasion, int], None] = {}
-        self._due: list[Word] = []
+        self._address_policy = AddressPolicy([ip_network(text) for text in settings.url_networks])
+        self._already_queued: dict[tuple[int, Occasion, int], None] = {}
+        self._due: list[Notification] = []
         self._waiting: Counter[str] = Counter()
         self._wake = trio.Event()
 
@@ -98,37 +98,39 @@ class Notifier:
         """Return what this host can't do for a job, "" for nothing."""
         if not spec.notify.mail or Path(program := self._settings.sendmail or mail.SENDMAIL).exists():
             return ""
-        told = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
-        return JobWarning(told, WarningCode.NOBODY_TOLD)
+        text = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
+        return JobWarning(text, WarningCode.NOBODY_TOLD)
 
     def check(self, spec: JobSpec, of_host: bool) -> None:
         """Raise InvalidValue if this node may not notify an address. `of_host`: for operators and users of this
         host."""
-        wanted, settings = spec.notify, self._settings
-        if wanted.url:
-            host = urlsplit(wanted.url).hostname or ""
-            why = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
+        subscription, settings = spec.notify, self._settings
+        if subscription.url:
+            host = urlsplit(subscription.url).hostname or ""
+            reason = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
             with suppress(ValueError):  # it has a name, which is looked up when it is called
                 ip_address(host)
-                why = why or self._reachable.why_not(host)
-            if why or (host == "localhost" and self._reachable.why_not("127.0.0.1")):
+                reason = reason or self._address_policy.blocked_reason(host)
+            if reason or (host == "localhost" and self._address_policy.blocked_reason("127.0.0.1")):
                 raise InvalidValue(
                     "notify.url",
-                    wanted.url,
-                    (why and f"This URL is not allowed: {why}.")
+                    subscription.url,
+                    (reason and f"This URL is not allowed: {reason}.")
                     or "Use a host other than localhost, or ask an operator to allow it in notify.url_networks.",
                 )
-        if not all(self._may_write(address, of_host) for address in wanted.addresses):
+        if not all(self._may_email(address, of_host) for address in subscription.addresses):
             known = ", ".join(settings.mail_to or ()) or "recipients chosen by operators and this host's users"
-            raise InvalidValue("notify.mail", wanted.mail, f"This node sends email only to {known} (notify.mail_to).")
+            raise InvalidValue(
+                "notify.mail", subscription.mail, f"This node sends email only to {known} (notify.mail_to)."
+            )
 
-    def _may_write(self, address: str, of_host: bool) -> bool:
+    def _may_email(self, address: str, of_host: bool) -> bool:
         if self._settings.mail_to is None:
             return of_host
-        allowed, wanted = set(map(str.lower, self._settings.mail_to)), address.lower()
-        return wanted in allowed or f"@{wanted.partition('@')[2]}" in allowed
+        allowed, recipient = set(map(str.lower, self._settings.mail_to)), address.lower()
+        return recipient in allowed or f"@{recipient.partition('@')[2]}" in allowed
 
-    def tell(self, notices: Sequence[Notice]) -> None:
+    def handle_notices(self, notices: Sequence[Notice]) -> None:
         """Notify those who asked for one of these. It is called for everything that happens here, so it is quick."""
         for notice in notices:
             occasion = _occasion(notice) if notice.job else None
@@ -137,18 +139,18 @@ class Notifier:
             with suppress(UnknownJob):
                 spec = self._spec(notice.job)
                 if spec.notify.url or spec.notify.mail:
-                    self._tell(notice, occasion, spec)
+                    self._enqueue(notice, occasion, spec)
 
-    def _tell(self, notice: Notice, occasion: Occasion, spec: JobSpec) -> None:
-        wanted = spec.notify
-        if occasion is Occasion.FAIL and Occasion.FAIL not in wanted.on:
+    def _enqueue(self, notice: Notice, occasion: Occasion, spec: JobSpec) -> None:
+        subscription = spec.notify
+        if occasion is Occasion.FAIL and Occasion.FAIL not in subscription.on:
             occasion = Occasion.END
-        once = (notice.job, occasion, notice.attempt if occasion is Occasion.REQUEUE else 0)
-        if occasion not in wanted.on or once in self._told:
+        deduplication_key = (notice.job, occasion, notice.attempt if occasion is Occasion.REQUEUE else 0)
+        if occasion not in subscription.on or deduplication_key in self._already_queued:
             return
-        self._told[once] = None
-        if len(self._told) > TOLD_MAX:
-            del self._told[next(iter(self._told))]
+        self._already_queued[deduplication_key] = None
+        if len(self._already_queued) > DEDUPLICATION_MAX:
+            del self._already_queued[next(iter(self._already_queued))]
         try:
             self.check(spec, of_host=True)
         except InvalidValue as error:  # what is allowed may have changed since
@@ -156,7 +158,7 @@ class Notifier:
             return
         if jobs := self._jobs(JobFilter(ids=frozenset({notice.job}), tasks=ShownTasks.ALL)):
             owner = jobs[0].owner
-            if not may_have_more(self._waiting[owner], self._waiting.total(), WAITING_MAX):
+            if not is_below_threshold(self._waiting[owner], self._waiting.total(), WAITING_MAX):
                 log.warning(
                     "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=occasion.value
                 )
@@ -164,49 +166,51 @@ class Notifier:
             from node.api.schema import render  # imports all documents of the API, which only few jobs need
 
             job = msgspec.to_builtins(render.summary(jobs[0]))
-            words = list(self._words(occasion, job, wanted, notice.attempt))
-            self._waiting[owner] += len(words)
-            self._due += words
+            notifications = list(self._build_notifications(occasion, job, subscription, notice.attempt))
+            self._waiting[owner] += len(notifications)
+            self._due += notifications
             self._wake.set()
 
-    def _words(self, occasion: Occasion, job: Mapping[str, Any], wanted: Notify, attempt: int) -> Iterator[Word]:
+    def _build_notifications(
+        self, occasion: Occasion, job: Mapping[str, Any], subscription: Notify, attempt: int
+    ) -> Iterator[Notification]:
         key, now = f"{job['id']}-{occasion.value}-{attempt}", time.time()
-        if wanted.url:
-            brief = {**job, "listed": job["listed"][:TASKS_TOLD_MAX]}
+        if subscription.url:
+            brief = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
             content = texts.document(occasion, brief, self._cluster).decode()
-            yield Word(f"{key}-url", wanted.url, "", content, now, job["owner"])
-        for number, address in enumerate(wanted.addresses):
-            about, content = texts.subject(occasion, job), "\n".join(texts.lines(job))
-            yield Word(f"{key}-mail{number or ''}", address, about, content, now, job["owner"])
+            yield Notification(f"{key}-url", subscription.url, "", content, now, job["owner"])
+        for number, address in enumerate(subscription.addresses):
+            subject, content = texts.subject(occasion, job), "\n".join(texts.lines(job))
+            yield Notification(f"{key}-mail{number or ''}", address, subject, content, now, job["owner"])
 
     async def run(self) -> None:
         """Send notifications until cancelled, beginning with those that an earlier agent left."""
-        turns = Turns()
-        words = await trio.to_thread.run_sync(self._left)
-        self._waiting.update(word.owner for word in words)
+        limiter = DeliveryLimiter()
+        notifications = await trio.to_thread.run_sync(self._load_pending)
+        self._waiting.update(notification.owner for notification in notifications)
         async with trio.open_nursery() as nursery:
             while True:
-                for word in words:
-                    nursery.start_soon(self._deliver, word, turns)
+                for notification in notifications:
+                    nursery.start_soon(self._deliver, notification, limiter)
                 if not self._due:
                     self._wake = trio.Event()
                     await self._wake.wait()
-                words, self._due = self._due, []
-                await trio.to_thread.run_sync(self._keep, words)
+                notifications, self._due = self._due, []
+                await trio.to_thread.run_sync(self._persist, notifications)
 
-    def _left(self) -> list[Word]:
+    def _load_pending(self) -> list[Notification]:
         try:
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            paths = sorted(each for each in self._folder.iterdir() if not is_set_aside(each))[:WAITING_MAX]
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            paths = sorted(each for each in self._directory.iterdir() if not is_set_aside(each))[:WAITING_MAX]
         except OSError as error:
             log.warning(
                 "cannot access the notification directory, so notifications will not survive a restart", why=str(error)
             )
             return []
-        words = []
+        notifications = []
         for path in paths:
             try:
-                word = _decode(path.read_bytes())
+                notification = _decode(path.read_bytes())
             except OSError as error:
                 log.warning(
                     "cannot read a notification, leaving it for the next agent start", path=str(path), why=str(error)
@@ -215,47 +219,51 @@ class Notifier:
             except msgspec.DecodeError as error:
                 set_aside_if_damaged(path, error)
                 continue
-            if time.time() - word.since_unix_s < FORGOTTEN_S:
-                words.append(word)
+            if time.time() - notification.since_unix_s < EXPIRY_S:
+                notifications.append(notification)
             else:
                 path.unlink(missing_ok=True)
-        return words
+        return notifications
 
-    def _keep(self, words: Sequence[Word]) -> None:
+    def _persist(self, notifications: Sequence[Notification]) -> None:
         with suppress(OSError):  # a full disk: it is sent all the same, but not after a restart
-            for word in words:
-                write_durably(self._folder / word.key, _encode(word))
+            for notification in notifications:
+                write_durably(self._directory / notification.key, _encode(notification))
 
-    async def _deliver(self, word: Word, turns: Turns) -> None:
+    async def _deliver(self, notification: Notification, limiter: DeliveryLimiter) -> None:
         """Send one notification. If the agent ends before that, the file stays for the next agent."""
         try:
-            await self._try(word, turns)
+            await self._send_with_retries(notification, limiter)
         except Exception:
-            log.exception("notification failed with an internal error", about=word.key)
-        self._waiting[word.owner] -= 1
+            log.exception("notification failed with an internal error", about=notification.key)
+        self._waiting[notification.owner] -= 1
         self._waiting += Counter()  # drops those that are 0
         with suppress(OSError):
-            await trio.to_thread.run_sync((self._folder / word.key).unlink)
+            await trio.to_thread.run_sync((self._directory / notification.key).unlink)
 
-    async def _try(self, word: Word, turns: Turns) -> None:
-        for pause_s in (*PAUSES_S, None):
+    async def _send_with_retries(self, notification: Notification, limiter: DeliveryLimiter) -> None:
+        for pause_s in (*RETRY_DELAYS_S, None):
             try:
-                async with turns.turn(word.owner, word.receiver):
-                    await self._send(word)
-            except NotTold as error:
-                if not error.later or pause_s is None:
-                    log.warning("notification failed permanently", to=word.to, about=word.key, why=str(error))
+                async with limiter.slot(notification.owner, notification.receiver):
+                    await self._send(notification)
+            except DeliveryError as error:
+                if not error.retryable or pause_s is None:
+                    log.warning(
+                        "notification failed permanently", to=notification.to, about=notification.key, why=str(error)
+                    )
                     return
-                log.info("notification failed, will retry", to=word.to, about=word.key, why=str(error))
+                log.info("notification failed, will retry", to=notification.to, about=notification.key, why=str(error))
             else:
                 return
             await trio.sleep(pause_s)
 
-    async def _send(self, word: Word) -> None:
-        if word.subject:
-            await mail.send(self._settings.sendmail, word.to, word.subject, word.content.splitlines())
+    async def _send(self, notification: Notification) -> None:
+        if notification.subject:
+            await mail.send(
+                self._settings.sendmail, notification.to, notification.subject, notification.content.splitlines()
+            )
         else:
-            await web.call(word.to, word.content.encode(), word.key, self._reachable)
+            await web.call(notification.to, notification.content.encode(), notification.key, self._address_policy)
 
 
 def _occasion(notice: Notice) -> Occasion | None:

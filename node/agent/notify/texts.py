@@ -7,19 +7,19 @@ from collections.abc import Mapping
 from html import escape
 from typing import Any
 
-from node.agent.notify.advice import advice, use_of
+from node.agent.notify.advice import advice, summarize_usage
 from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
-from scheduler.model.formatting import PREEMPTED_ON, first_of, format_duration, format_size
+from scheduler.model.formatting import PREEMPTED_ON, abbreviate_list, format_duration, format_size
 from scheduler.model.spec.notify import Occasion
 
-WORDS = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
+OCCASION_NAMES = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
 STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED", "lost": "NODE_FAIL"}
 
 
 def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     """Return the line, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
-    start = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {WORDS[occasion]}"
+    start = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {OCCASION_NAMES[occasion]}"
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
@@ -36,13 +36,13 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
 
 def lines(job: Mapping[str, Any]) -> list[str]:
     """Return the text below the subject: where the job ran, what it used, and what to ask for next time."""
-    use = use_of(job.get("listed", ()))
+    usage = summarize_usage(job.get("listed", ()))
     nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
-    texts = [f"on {first_of(nodes, 20)}"] if nodes else []
-    if use is not None:
-        ran, busy = map(format_duration, (use.longest_s, use.cpu_s))
-        texts.append(f"ran {ran}, used {busy} of CPU and {format_size(use.peak_bytes)} of memory")
-        texts += advice(job["asked"], use)
+    texts = [f"on {abbreviate_list(nodes, 20)}"] if nodes else []
+    if usage is not None:
+        ran, busy = map(format_duration, (usage.longest_s, usage.cpu_s))
+        texts.append(f"ran {ran}, used {busy} of CPU and {format_size(usage.peak_bytes)} of memory")
+        texts += advice(job["asked"], usage)
     failed = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
     if failed is not None:
         written = (failed.get("result") or {}).get("last_lines", "")
@@ -53,5 +53,5 @@ def lines(job: Mapping[str, Any]) -> list[str]:
 def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
     """Return what a URL gets; `text` is what chat rooms show, which takes `<` and `&` for its own signs (Slack's
     "Formatting text for app surfaces": these three are escaped, and nothing else)."""
-    said = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
-    return json.dumps({"text": said, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()
+    text = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
+    return json.dumps({"text": text, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from node.agent.notify.addresses import Reachable
+from node.agent.notify.addresses import AddressPolicy
 from node.base.errors import NodeError
-from node.base.http.trust import trusting
+from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 
 if TYPE_CHECKING:
@@ -23,51 +23,51 @@ else:
     httpcore = lazy_module("httpcore")
 
 TIMEOUT_S = 10.0
-LATER = frozenset({408, 425, 429, 500, 502, 503, 504})
+RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 
 
-class NotTold(NodeError):
+class DeliveryError(NodeError):
     """Why a notification was not sent; `later`: another try may work."""
 
-    def __init__(self, why: str, *, later: bool) -> None:
-        super().__init__(why)
-        self.later = later
+    def __init__(self, reason: str, *, retryable: bool) -> None:
+        super().__init__(reason)
+        self.retryable = retryable
 
 
-async def call(url: str, content: bytes, key: str, reachable: Reachable) -> None:
+async def call(url: str, content: bytes, key: str, policy: AddressPolicy) -> None:
     """Send a document once. `key`: the same for each try, so that the receiver notices repetitions. Raises NotTold."""
     headers = [("Content-Type", "application/json"), ("Idempotency-Key", key), ("User-Agent", "fofoca")]
     timeouts = dict.fromkeys(("connect", "read", "write", "pool"), TIMEOUT_S)
     try:
         async with httpcore.AsyncConnectionPool(
-            ssl_context=await _trusted() if url.lower().startswith("https:") else None,
-            network_backend=_backend(reachable),
+            ssl_context=await _tls_context() if url.lower().startswith("https:") else None,
+            network_backend=_backend(policy),
         ) as pool:
             with trio.fail_after(2 * TIMEOUT_S):
                 async with pool.stream(
                     "POST", url, headers=headers, content=content, extensions={"timeout": timeouts}
-                ) as answer:
-                    status = answer.status
+                ) as response:
+                    status = response.status
     except trio.TooSlowError:
-        raise NotTold(f"no response within {2 * TIMEOUT_S:g} s", later=True) from None
+        raise DeliveryError(f"no response within {2 * TIMEOUT_S:g} s", retryable=True) from None
     except (OSError, httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
-        raise NotTold(str(error) or type(error).__name__, later=True) from None
+        raise DeliveryError(str(error) or type(error).__name__, retryable=True) from None
     if status >= 300:
-        raise NotTold(f"the server responded with status {status}", later=status in LATER)
+        raise DeliveryError(f"the server responded with status {status}", retryable=status in RETRYABLE_STATUSES)
 
 
-async def _trusted() -> ssl.SSLContext:
+async def _tls_context() -> ssl.SSLContext:
     """Read the authorities that this host trusts, once and in a thread: it would delay the agent."""
-    return await trio.to_thread.run_sync(_read_trusted)
+    return await trio.to_thread.run_sync(_load_tls_context)
 
 
 @cache
-def _read_trusted() -> ssl.SSLContext:
-    return trusting()
+def _load_tls_context() -> ssl.SSLContext:
+    return client_tls_context()
 
 
-def _backend(reachable: Reachable) -> Any:
-    class Judged(httpcore.AsyncNetworkBackend):
+def _backend(policy: AddressPolicy) -> Any:
+    class CheckedBackend(httpcore.AsyncNetworkBackend):
         """Connects to the address that was checked, even if the name has another one a moment later."""
 
         _real = httpcore.TrioBackend()
@@ -82,11 +82,11 @@ def _backend(reachable: Reachable) -> Any:
         ) -> Any:
             resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
             addresses = list(dict.fromkeys(str(each[4][0]) for each in resolved))
-            for why in filter(None, map(reachable.why_not, addresses)):
-                raise NotTold(why, later=False)
+            for reason in filter(None, map(policy.blocked_reason, addresses)):
+                raise DeliveryError(reason, retryable=False)
             return await self._real.connect_tcp(addresses[0], port, timeout, local_address, socket_options)
 
         async def sleep(self, seconds: float) -> None:
             await trio.sleep(seconds)
 
-    return Judged()
+    return CheckedBackend()

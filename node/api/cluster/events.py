@@ -16,21 +16,21 @@ from starlette.responses import Response, StreamingResponse
 from node.api.framework.forward import JOB_ID_MAX
 from node.api.framework.node_documents import states
 from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
-from node.api.framework.redaction import for_caller
+from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import PAGED, Answer, route
+from node.api.framework.routes import PAGED, ResponseType, route
 from node.api.jobs.job_list import NEXT_HEADER
 from node.api.schema.documents import EventDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotPermitted
 from node.base.notation.task_ranges import format_ranges
-from node.peers.events.cluster import ClusterEvents, Followed
+from node.peers.events.cluster import ClusterEvents, EventBatch
 from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
 STREAM = "text/event-stream"
-COUNT = 1_000
+DEFAULT_LIMIT = 1_000
 KINDS_MAX = 50
 NAME_LENGTH_MAX = 100
 REACHABLE_STATES = ("alive", "suspect", "left")
@@ -57,61 +57,70 @@ _encode = msgspec.json.Encoder().encode
         "the cursor from the `X-Next-After` header of an earlier response. It is valid on any node",
     ),
     Parameter(
-        "limit", "integer", "return the last N events, or the first N with `since` or `after`", PAGE_MAX, 1, COUNT
+        "limit",
+        "integer",
+        "return the last N events, or the first N with `since` or `after`",
+        PAGE_MAX,
+        1,
+        DEFAULT_LIMIT,
     ),
     Parameter("follow", YES, "stream server-sent events (see below)"),
     WAIT,
-    answers=(Answer(list[EventDocument]), Answer(STREAM)),
+    responses=(ResponseType(list[EventDocument]), ResponseType(STREAM)),
     headers=PAGED,
 )
 async def list_events(context: RequestContext) -> list[EventDocument] | Response:
     """List the last events, or the first since a moment or behind a cursor."""
-    events, wanted = context.services.events, _filter(context)
+    events, event_filter = context.services.events, _filter(context)
     headers = context.request.headers
     follow = context.flag("follow") or STREAM in headers.get("accept", "")
     limit, wait_s = context.integer("limit"), context.wait_s()
     after = (headers.get("last-event-id", "") if follow else "") or context.text("after")
     cursor = Cursor.parse(after) if after else Cursor()
-    from_now = not after and not wanted.since_unix_s
+    from_now = not after and not event_filter.since_unix_s
     if follow:
         context.refuse("limit", "wait_s", because="a stream of events has no end")
         if from_now:
-            await events.page(wanted, cursor, 0, newest=True)
-        stream = _stream(context, events.follow(wanted, cursor))
+            await events.page(event_filter, cursor, 0, newest=True)
+        stream = _stream(context, events.follow(event_filter, cursor))
         return StreamingResponse(stream, media_type=STREAM, headers={"cache-control": "no-store"})
-    page, missing = await events.page(wanted, cursor, limit, newest=from_now)
+    page, missing = await events.page(event_filter, cursor, limit, newest=from_now)
     if wait_s and not page:
         with context.services.long_polls.by(context.principal.name):
-            page = await _first(events, wanted, cursor, wait_s)
-    away = [name for name, state in states(context.services).items() if state not in REACHABLE_STATES]
-    context.missing += [*missing, *away]
+            page = await _wait_for_events(events, event_filter, cursor, wait_s)
+    unreachable = [name for name, state in states(context.services).items() if state not in REACHABLE_STATES]
+    context.missing += [*missing, *unreachable]
     context.headers[NEXT_HEADER] = str(cursor)
-    return [for_caller(context, document(event)) for event in page]
+    return [redact_for_caller(context, document(event)) for event in page]
 
 
-async def _first(events: ClusterEvents, wanted: EventFilter, cursor: Cursor, wait_s: float) -> list[Event]:
+async def _wait_for_events(
+    events: ClusterEvents, event_filter: EventFilter, cursor: Cursor, wait_s: float
+) -> list[Event]:
     """Return the next events, none if nothing happens in time."""
     with trio.move_on_after(wait_s):
-        async with aclosing(events.follow(wanted, cursor)) as stream:
+        async with aclosing(events.follow(event_filter, cursor)) as stream:
             async for followed in stream:
                 if followed:
                     return [event for event, _ in followed]
     return []
 
 
-async def _stream(context: RequestContext, followed: AsyncGenerator[Followed, None]) -> AsyncIterator[bytes]:
+async def _stream(context: RequestContext, followed: AsyncGenerator[EventBatch, None]) -> AsyncIterator[bytes]:
     """Write events as they come. A comment now and then keeps the connection open and shows that it works."""
     with context.services.long_polls.by(context.principal.name):
         async with aclosing(followed):
             yield b": events\n\n"
             async for batch in followed:
-                told = ((_encode(for_caller(context, document(event))), after.encode()) for event, after in batch)
-                yield b"".join(b"id: %s\ndata: %s\n\n" % (after, data) for data, after in told) or b":\n\n"
+                encoded = (
+                    (_encode(redact_for_caller(context, document(event))), after.encode()) for event, after in batch
+                )
+                yield b"".join(b"id: %s\ndata: %s\n\n" % (after, data) for data, after in encoded) or b":\n\n"
 
 
 def document(event: Event) -> EventDocument:
     notice = event.notice
-    return shown(
+    return to_document(
         EventDocument,
         notice,
         id=f"{event.position}.{event.source}",
@@ -124,7 +133,7 @@ def document(event: Event) -> EventDocument:
 
 
 def _filter(context: RequestContext) -> EventFilter:
-    owner = context.owner_listed()
+    owner = context.owner_filter()
     if owner is None:
         raise NotPermitted("Only operators can see the events of other users' jobs.")
     kinds = tuple(kind for kind in context.text("kind").split(",") if kind)

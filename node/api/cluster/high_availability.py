@@ -10,7 +10,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.base.errors import NotFound
 from node.ledger.managed_etcd.ha_status import MemberStatus
-from node.ledger.managed_etcd.high_availability import Protection
+from node.ledger.managed_etcd.high_availability import HighAvailability
 from scheduler.model.notice import NoticeKind
 
 
@@ -54,8 +54,8 @@ async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocume
         await protection.protect(body.hosts)
     else:
         await protection.release()
-    fate = "replicated" if body.protected else "stored only on their home node"
-    context.tell(NoticeKind.SETTING_CHANGED, f"job records are now {fate}")
+    storage = "replicated" if body.protected else "stored only on their home node"
+    context.record_event(NoticeKind.SETTING_CHANGED, f"job records are now {storage}")
     return await show(context)
 
 
@@ -63,11 +63,11 @@ async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocume
 async def recover(context: RequestContext) -> ClusterDocument:
     """Go on after most hosts that kept the records were lost for good."""
     await _protection(context).recover()
-    context.tell(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
+    context.record_event(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
     return await show(context)
 
 
-def _protection(context: RequestContext) -> Protection:
+def _protection(context: RequestContext) -> HighAvailability:
     if context.services.protection is None:
         raise NotFound("This agent is only a failover for another node. Send the request to a different node.")
     return context.services.protection

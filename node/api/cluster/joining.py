@@ -8,7 +8,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from node.api.framework.request import RequestContext, SealedEndpoint, read_body
+from node.api.framework.request import EncryptedEndpoint, RequestContext, read_body
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.base.errors import NotFound
@@ -41,16 +41,16 @@ class InvitationDocument(msgspec.Struct):
 @route("POST /v1/cluster/invitations", status=201, admins="invite hosts into the cluster")
 async def invite(context: RequestContext, body: InvitationRequest = ONE_HOST) -> InvitationDocument:
     """Invite hosts into the cluster."""
-    invitation, until = _invitations(context.services).make(body.hosts, body.valid_s)
+    invitation, until = _invitations(context.services).create(body.hosts, body.valid_s)
     return InvitationDocument(str(invitation), context.services.address, body.hosts, until)
 
 
-class JoinEndpoint(SealedEndpoint):
+class JoinEndpoint(EncryptedEndpoint):
     """The ASGI application of POST /v1/cluster/join: sealed under an invitation, both ways."""
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle(self, request: Request) -> Response:
         body = await read_body(request, BODY_BYTES_MAX, self._services.bounds.stall_timeout_s)
-        return Response(_invitations(self._services).answer(body), media_type="application/octet-stream")
+        return Response(_invitations(self._services).handle_join(body), media_type="application/octet-stream")
 
 
 def _invitations(services: Services) -> Invitations:

@@ -21,34 +21,34 @@ if TYPE_CHECKING:
 
 NEW = "new"
 KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)
-MAY = "view and change cluster keys"
-ORDERS = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
+ADMIN_ACTION = "view and change cluster keys"
+VALID_BODIES = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
 
 _decode = msgspec.json.Decoder(dict[str, str]).decode
 
 
-@route("GET /v1/keys", admins=MAY)
+@route("GET /v1/keys", admins=ADMIN_ACTION)
 async def show(context: RequestContext) -> KeysDocument:
     """Say which node holds which keys."""
-    return _answer(context, await _keys(context).table())
+    return _keys_document(context, await _keys(context).table())
 
 
-@route("POST /v1/keys", takes=dict[str, str], admins=MAY)
+@route("POST /v1/keys", body_type=dict[str, str], admins=ADMIN_ACTION)
 async def change(context: RequestContext) -> KeysDocument:
     """Carry out one order about the keys, on all live nodes."""
     keys = _keys(context)
-    order, value = _order(await context.body())
-    if order == "add":
+    operation, value = _parse_operation(await context.body())
+    if operation == "add":
         key_id, table = await keys.add(None if value == NEW else _key(context, value))
-        context.tell(NoticeKind.KEYS_CHANGED, f"added key {key_id}")
-        return _answer(context, table, key_id)
+        context.record_event(NoticeKind.KEYS_CHANGED, f"added key {key_id}")
+        return _keys_document(context, table, key_id)
     if KEY_ID.fullmatch(value) is None:
-        raise InvalidValue(order, "(not shown)", "Use a key ID of four hex digits, such as 3fa9.")
-    table = await (keys.use if order == "use" else keys.remove)(value)
-    context.tell(
-        NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if order == 'use' else 'was removed'}"
+        raise InvalidValue(operation, "(not shown)", "Use a key ID of four hex digits, such as 3fa9.")
+    table = await (keys.use if operation == "use" else keys.remove)(value)
+    context.record_event(
+        NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if operation == 'use' else 'was removed'}"
     )
-    return _answer(context, table, value)
+    return _keys_document(context, table, value)
 
 
 def _keys(context: RequestContext) -> KeyRotation:
@@ -57,15 +57,15 @@ def _keys(context: RequestContext) -> KeyRotation:
     return context.services.keys
 
 
-def _order(body: bytes) -> tuple[str, str]:
+def _parse_operation(body: bytes) -> tuple[str, str]:
     """Return the order and the key's id. Errors never repeat the body, because it may hold a key."""
     try:
-        orders = list(_decode(body).items())
+        operations = list(_decode(body).items())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        orders = []
-    if len(orders) != 1 or orders[0][0] not in ("add", "use", "remove"):
-        raise InvalidValue("body", "(not shown)", f"Use {ORDERS}.")
-    return orders[0]
+        operations = []
+    if len(operations) != 1 or operations[0][0] not in ("add", "use", "remove"):
+        raise InvalidValue("body", "(not shown)", f"Use {VALID_BODIES}.")
+    return operations[0]
 
 
 def _key(context: RequestContext, text: str) -> bytes:
@@ -88,7 +88,7 @@ def _is_loopback(host: str) -> bool:
         return False
 
 
-def _answer(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
+def _keys_document(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
     rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in table.nodes]
     named = {row.node for row in table.nodes}
     for member in context.services.members():

@@ -42,9 +42,9 @@ class NodeCollector:
         yield _pressure("node_pressure_ratio", "a process on the host", host)
         yield _pressure("tasks_pressure_ratio", "one of the node's tasks", measures.pressure or host)
         yield from self._cluster()
-        yield from self._protection()
+        yield from self._high_availability()
         yield from self._queue()
-        yield from self._standing()
+        yield from self._service_states()
         for name, count in measures.counts.items():
             yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent started.", count)
         yield _histogram(
@@ -64,35 +64,37 @@ class NodeCollector:
 
     def _node(self) -> Iterator[Metric]:
         services = self._services
-        own = node_documents.document(services, services.node)
-        if own is None:
+        local_node = node_documents.document(services, services.node)
+        if local_node is None:
             return
-        cores = own.allocatable.cpu_milli * own.permitted.cpu / 1000
-        memory_bytes = own.allocatable.memory_bytes * own.permitted.memory
-        for name, about in AMOUNTS.items():
-            amounts = getattr(own, name)
-            yield _gauge(f"node_{name}_cpu_cores", f"Cores that the node {about}.", amounts.cpu_milli / 1000)
-            yield _gauge(f"node_{name}_memory_bytes", f"Memory that the node {about}.", amounts.memory_bytes)
+        cores = local_node.allocatable.cpu_milli * local_node.permitted.cpu / 1000
+        memory_bytes = local_node.allocatable.memory_bytes * local_node.permitted.memory
+        for name, help_text in AMOUNTS.items():
+            amounts = getattr(local_node, name)
+            yield _gauge(f"node_{name}_cpu_cores", f"Cores that the node {help_text}.", amounts.cpu_milli / 1000)
+            yield _gauge(f"node_{name}_memory_bytes", f"Memory that the node {help_text}.", amounts.memory_bytes)
         yield _gauge("node_permitted_cpu_cores", "Maximum cores that the node may commit.", cores)
         yield _gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
-        yield _gauge("node_containers", "Containers on the node.", own.containers)
-        yield _gauge("node_accepting", "Whether the node accepts new tasks.", int(own.accepting))
-        yield _gauge("node_draining", "Whether the node is draining.", int(own.draining))
+        yield _gauge("node_containers", "Containers on the node.", local_node.containers)
+        yield _gauge("node_accepting", "Whether the node accepts new tasks.", int(local_node.accepting))
+        yield _gauge("node_draining", "Whether the node is draining.", int(local_node.draining))
         yield _gauge(
-            "node_unfit", "Whether the node reports a problem that prevents some of its work.", int(bool(own.trouble))
+            "node_unfit",
+            "Whether the node reports a problem that prevents some of its work.",
+            int(bool(local_node.trouble)),
         )
 
     def _cluster(self) -> Iterator[Metric]:
         states = Counter(node_documents.host_states(self._services).values())
-        about = "Number of nodes by state, as seen by this node."
-        yield _by("state", "members", about, {state: states[state] for state in node_documents.STATES})
+        help_text = "Number of nodes by state, as seen by this node."
+        yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in node_documents.STATES})
 
-    def _protection(self) -> Iterator[Metric]:
+    def _high_availability(self) -> Iterator[Metric]:
         if self._services.protection is None:
             return
         status = self._services.protection.status()
-        about = "Number of additional hosts that can fail without losing a job."
-        yield _gauge("hosts_that_may_be_lost", about, status.hosts_that_may_be_lost)
+        help_text = "Number of additional hosts that can fail without losing a job."
+        yield _gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
         yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
 
     def _queue(self) -> Iterator[Metric]:
@@ -102,24 +104,26 @@ class NodeCollector:
         yield _gauge("queue_leader", "Whether this node is the queue leader.", int(leads))
         if not leads:
             return
-        line = jobs.machine.queue_length(trio.current_time())
-        yield _gauge("queue_jobs", "Jobs in the queue.", line.queued)
+        queue_length = jobs.machine.queue_length(trio.current_time())
+        yield _gauge("queue_jobs", "Jobs in the queue.", queue_length.queued)
         yield _gauge(
-            "queue_blocked_jobs", "Jobs that exceed a limit or that no node can run.", line.known - line.queued
+            "queue_blocked_jobs",
+            "Jobs that exceed a limit or that no node can run.",
+            queue_length.known - queue_length.queued,
         )
-        about = "Wait time of the oldest job in the queue."
-        yield _gauge("queue_oldest_wait_seconds", about, line.oldest_wait_s)
-        about = "Wait time of the oldest job for which there is free capacity, or 0 if there is none."
-        yield _gauge("queue_startable_wait_seconds", about, line.startable_wait_s)
+        help_text = "Wait time of the oldest job in the queue."
+        yield _gauge("queue_oldest_wait_seconds", help_text, queue_length.oldest_wait_s)
+        help_text = "Wait time of the oldest job for which there is free capacity, or 0 if there is none."
+        yield _gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
 
-    def _standing(self) -> Iterator[Metric]:
+    def _service_states(self) -> Iterator[Metric]:
         """Every node reports all services, so that none is missing while its keeper is away."""
         states = Counter(map(_state, self._services.services.all_of("")))
-        about = (
+        help_text = (
             "Number of services by state, as seen by this node. down: no instance is ready. "
             "unproven: no instance has ever been ready."
         )
-        yield _by("state", "services", about, {state: states[state] for state in SERVICE_STATES})
+        yield _labelled_gauge("state", "services", help_text, {state: states[state] for state in SERVICE_STATES})
 
 
 AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has committed", "used": "uses"}
@@ -136,9 +140,9 @@ GAUGES = {
 
 def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
     """How much is waited for, by resource, where the kernel tells (PSI)."""
-    about = f"Fraction of the last 10 s in which {waiting} waited for the resource."
+    help_text = f"Fraction of the last 10 s in which {waiting} waited for the resource."
     shares = {resource: waited / 100 for resource, waited in asdict(percent).items()} if percent is not None else {}
-    return _by("resource", name, about, shares)
+    return _labelled_gauge("resource", name, help_text, shares)
 
 
 def _state(view: ServiceView) -> str:
@@ -148,33 +152,33 @@ def _state(view: ServiceView) -> str:
     return "down" if view.service.proven else "unproven"
 
 
-def _by(label: str, name: str, about: str, values: Mapping[str, float]) -> Metric:
+def _labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, float]) -> Metric:
     from prometheus_client.metrics_core import GaugeMetricFamily
 
-    family = GaugeMetricFamily(f"fofoca_{name}", about, labels=[label])
-    for which, value in values.items():
-        family.add_metric([which], value)
+    family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=[label])
+    for label_value, value in values.items():
+        family.add_metric([label_value], value)
     return family
 
 
-def _gauge(name: str, about: str, value: float, labels: Mapping[str, str] | None = None) -> Metric:
+def _gauge(name: str, help_text: str, value: float, labels: Mapping[str, str] | None = None) -> Metric:
     from prometheus_client.metrics_core import GaugeMetricFamily
 
-    family = GaugeMetricFamily(f"fofoca_{name}", about, labels=list(labels or ()))
+    family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=list(labels or ()))
     family.add_metric(list((labels or {}).values()), value)
     return family
 
 
-def _counter(name: str, about: str, value: float) -> Metric:
+def _counter(name: str, help_text: str, value: float) -> Metric:
     from prometheus_client.metrics_core import CounterMetricFamily
 
-    return CounterMetricFamily(f"fofoca_{name}", about, value=value)
+    return CounterMetricFamily(f"fofoca_{name}", help_text, value=value)
 
 
-def _histogram(name: str, about: str, values: Histogram) -> Metric:
+def _histogram(name: str, help_text: str, values: Histogram) -> Metric:
     from prometheus_client.metrics_core import HistogramMetricFamily
 
-    return HistogramMetricFamily(f"fofoca_{name}", about, buckets=values.buckets(), sum_value=values.sum)
+    return HistogramMetricFamily(f"fofoca_{name}", help_text, buckets=values.buckets(), sum_value=values.sum)
 
 
 class Monitoring:
@@ -202,10 +206,14 @@ class Monitoring:
     async def ready(self, _request: Request) -> Response:
         """GET /health/ready: whether this node can take requests and tasks; 503 with the reasons if not."""
         services = self._services
-        own = node_documents.document(services, services.node)
-        why = []
-        if own is None or own.state not in node_documents.REACHABLE_STATES or not own.allocatable.cpu_milli:
-            why.append("the node has not joined its cluster yet")
-        elif own.trouble:
-            why.append(own.trouble)
-        return JSONResponse({"ready": not why, "why": why}, status_code=503 if why else 200)
+        local_node = node_documents.document(services, services.node)
+        reasons = []
+        if (
+            local_node is None
+            or local_node.state not in node_documents.REACHABLE_STATES
+            or not local_node.allocatable.cpu_milli
+        ):
+            reasons.append("the node has not joined its cluster yet")
+        elif local_node.trouble:
+            reasons.append(local_node.trouble)
+        return JSONResponse({"ready": not reasons, "why": reasons}, status_code=503 if reasons else 200)

@@ -14,10 +14,10 @@ from node.api.framework import node_documents
 from node.api.framework.forward import GONE, JOB_ID_MAX, at_node
 from node.api.framework.parameters import OWNER, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answer, route
+from node.api.framework.routes import ResponseType, route
 from node.api.framework.services import Services
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
-from node.base.errors import InvalidValue, NotFound, NotNow, shorten
+from node.base.errors import Conflict, InvalidValue, NotFound, shorten
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
 from scheduler.job_list import JobFilter
 from scheduler.model.events import Drain, SetAccepting
@@ -55,7 +55,7 @@ async def version(context: RequestContext) -> VersionDocument:
     )
 
 
-@route("GET /v1/nodes", answers=(Answer(list[NodeDocument]),))
+@route("GET /v1/nodes", responses=(ResponseType(list[NodeDocument]),))
 async def list_nodes(context: RequestContext) -> Response:
     """List every node that this one has heard of, with its resources by its newest report."""
     return Response(await node_documents.encode_all(context.services), media_type="application/json")
@@ -72,7 +72,7 @@ async def show(context: RequestContext) -> NodeDocument:
     return document
 
 
-@route("DELETE /v1/nodes/{name}", status=202, answers=(Answer(MemberDocument, 202),), operators="remove a node")
+@route("DELETE /v1/nodes/{name}", status=202, responses=(ResponseType(MemberDocument, 202),), operators="remove a node")
 async def remove(context: RequestContext) -> Any:
     """Have all nodes forget one whose host is gone for good; it takes ten minutes.
 
@@ -83,9 +83,9 @@ async def remove(context: RequestContext) -> Any:
     if not state:
         raise NotFound(f"Node {shorten(name)} not found{did_you_mean(name, services.member_states()) or '.'}")
     if state not in GONE and (node := node_documents.document(services, name)) is not None and node.stand_in:
-        return await at_node(context, lambda: _end_stand_in(services))
+        return await at_node(context, lambda: _stop_failover(services))
     if state not in GONE:
-        raise NotNow(
+        raise Conflict(
             f"Cannot remove {name}: it is {state}, and its containers may still be running. "
             "Run `fofoca node shutdown --for-good` on that host."
         )
@@ -93,17 +93,17 @@ async def remove(context: RequestContext) -> Any:
     return MemberDocument(name=name, state=node_documents.state_of(services, name))
 
 
-async def _end_stand_in(services: Services) -> MemberDocument:
+async def _stop_failover(services: Services) -> MemberDocument:
     """Have this agent leave, if it is a stand-in that no job needs any more."""
-    if services.end_stand_in is None:
-        raise NotNow(f"Cannot remove {services.node}: it has rejoined the cluster.")
+    if services.stop_failover is None:
+        raise Conflict(f"Cannot remove {services.node}: it has rejoined the cluster.")
     unfinished = JobFilter(states=frozenset(state for state in State if not state.final), limit=NAMED_MAX)
     if ids := ", ".join(str(job.id) for job in services.jobs.machine.jobs(unfinished)):
-        raise NotNow(
+        raise Conflict(
             f"Cannot remove {services.node}: a failover node is still managing its jobs, such as {ids}. Wait for them "
             "to finish, cancel them, or move service instances to other home nodes with `fofoca service restart`."
         )
-    services.end_stand_in()
+    services.stop_failover()
     return MemberDocument(name=services.node, state="left")
 
 
@@ -116,23 +116,23 @@ async def members(context: RequestContext) -> list[MemberDocument]:
 @route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")
 async def cordon(context: RequestContext) -> NodeOrderDocument:
     """Have a node take nothing new."""
-    return await _accept(context, False, context.text("reason"))
+    return await _set_accepting(context, False, context.text("reason"))
 
 
 @route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="uncordon a node")
 async def uncordon(context: RequestContext) -> NodeOrderDocument:
     """Have a node take tasks again. This ends a drain, too."""
-    return await _accept(context, True)
+    return await _set_accepting(context, True)
 
 
 @route("POST /v1/node/accepting", operators="cordon a node")
 async def accepting(context: RequestContext, body: AcceptingBody) -> NodeOrderDocument:
     """Let this node take new tasks, or not."""
-    return await _accept(context, body.accepting)
+    return await _set_accepting(context, body.accepting)
 
 
-async def _accept(context: RequestContext, accepting: bool, reason: str = "") -> NodeOrderDocument:
-    await context.services.jobs.ask(SetAccepting(accepting, context.principal.name, reason, time.time()))
+async def _set_accepting(context: RequestContext, accepting: bool, reason: str = "") -> NodeOrderDocument:
+    await context.services.jobs.request(SetAccepting(accepting, context.principal.name, reason, time.time()))
     return NodeOrderDocument(node=context.services.node, accepting=accepting)
 
 
@@ -147,8 +147,8 @@ async def _accept(context: RequestContext, accepting: bool, reason: str = "") ->
 async def drain(context: RequestContext) -> DrainedDocument:
     """Have a node take nothing new, and send away what it has."""
     deadline_s, reason = context.seconds("deadline_s"), context.text("reason")
-    stranded = context.services.jobs.machine.without_other_place(trio.current_time())
-    await context.services.jobs.ask(Drain(deadline_s, time.time(), context.principal.name, reason))
+    stranded = context.services.jobs.machine.stranded_services(trio.current_time())
+    await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
     specs = ((each.owner, each.spec) for each in stranded)
     services = Counter((owner, spec.service.name if spec.service is not None else spec.name) for owner, spec in specs)
     warnings = [
@@ -183,7 +183,7 @@ async def history(context: RequestContext) -> EndedPage:
     """Return a page of a node's ended tasks. Users get their own."""
     after = _position(context.text("after") or "0.0")
     count = context.integer("count")
-    owner = context.owner_listed()
+    owner = context.owner_filter()
     if owner is None:
         return EndedPage(context.services.node, (), None)
     return context.services.jobs.machine.ended_tasks(owner or None, after, count)
@@ -196,13 +196,13 @@ def _position(text: str) -> tuple[int, int]:
     return int(job), int(index)
 
 
-@route("GET /v1/node/backup", answers=(Answer("application/vnd.sqlite3"),), admins="back up a node's ledger")
+@route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
 async def backup(context: RequestContext) -> Response:
     """Return this node's ledger, as it is now."""
     services = context.services
     backups = services.backups()
     if backups is None:
-        raise NotNow(
+        raise Conflict(
             f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `etcdctl snapshot save FILE`."
         )
     return StreamingResponse(await backups.make(), media_type="application/vnd.sqlite3")

@@ -8,19 +8,19 @@ from typing import Any, Literal
 import msgspec
 
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answer, route
+from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
 from node.api.schema.syntax import format_constraint, parse_constraints
 from node.base.errors import InvalidValue, NotFound
 from node.containers.volumes import quotas
-from node.containers.volumes.quotas import VolumeRoom
+from node.containers.volumes.quotas import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.notice import NoticeKind
 from scheduler.model.settings import AnySetting, Partition, Setting
 
-KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeRoom}
+KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeQuota}
 NODE_LIST_LENGTH_MAX = 65_536
 """Of a partition's constraint: one of Slurm's names all its nodes."""
 
@@ -48,7 +48,7 @@ DOCUMENTS = tuple(_struct(kind, ("kind", Literal[kind]), ("name", str)) for kind
 """The types of settings, from which the API's description is made."""
 
 
-@route("GET /v1/settings", answers=(Answer([DOCUMENTS]),))
+@route("GET /v1/settings", responses=(ResponseType([DOCUMENTS]),))
 async def show(context: RequestContext) -> list[dict[str, Any]]:
     """List the cluster's settings."""
     return [document(name, value) for name, value in _all(context).items()]
@@ -56,8 +56,8 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
 
 @route(
     "PUT /v1/settings/{kind}/{name}",
-    answers=(Answer(DOCUMENTS),),
-    takes=BODIES,
+    responses=(ResponseType(DOCUMENTS),),
+    body_type=BODIES,
     operators="change cluster settings",
 )
 async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
@@ -66,11 +66,11 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     if kind not in KINDS:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
     value = setting(kind, body)
-    if isinstance(value, VolumeRoom):
-        await context.services.volumes.set_room(name, value)
-        context.tell(NoticeKind.SETTING_CHANGED, f"{kind}/{name} is set")
+    if isinstance(value, VolumeQuota):
+        await context.services.volumes.set_quota(name, value)
+        context.record_event(NoticeKind.SETTING_CHANGED, f"{kind}/{name} is set")
     else:
-        await context.services.jobs.ask(SetSetting(f"{kind}/{name}", value, time.time(), context.principal.name))
+        await context.services.jobs.request(SetSetting(f"{kind}/{name}", value, time.time(), context.principal.name))
     return document(f"{kind}/{name}", value)
 
 
@@ -81,19 +81,19 @@ async def remove(context: RequestContext) -> SettingNameDocument:
     known = _all(context)
     if name not in known:
         raise NotFound(f"Setting {name} not found{did_you_mean(name, known) or '.'}")
-    if isinstance(known[name], VolumeRoom):
-        await context.services.volumes.set_room(context.path("name"), None)
-        context.tell(NoticeKind.SETTING_REMOVED, f"{name} is removed")
+    if isinstance(known[name], VolumeQuota):
+        await context.services.volumes.set_quota(context.path("name"), None)
+        context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
     else:
-        await context.services.jobs.ask(SetSetting(name, None, time.time(), context.principal.name))
+        await context.services.jobs.request(SetSetting(name, None, time.time(), context.principal.name))
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 
 def _all(context: RequestContext) -> dict[str, Setting]:
-    return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.rooms.settings()}
+    return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.quotas.settings()}
 
 
-def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
+def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
     """Return a setting from its fields; InvalidValue names the one that is wrong."""
     known = KINDS[kind].__struct_fields__
     unknown = next((field for field in body if field not in known), None)
@@ -103,7 +103,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
         parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
         body = body | {"constraints": [one for each in parsed for one in each]}
     try:
-        value: AnySetting | VolumeRoom = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
+        value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
     except msgspec.ValidationError as error:
         text, _, path = str(error).partition(" - at `$.")
         field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
@@ -113,8 +113,8 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
 
 def document(name: str, value: Setting) -> dict[str, Any]:
     """Return a setting as users see it: all its fields, constraints as they are written."""
-    kind, _, own = name.partition("/")
+    kind, _, short_name = name.partition("/")
     fields = {field: getattr(value, field) for field in value.__struct_fields__}
-    if isinstance(value, Partition | VolumeRoom):
+    if isinstance(value, Partition | VolumeQuota):
         fields["constraints"] = [format_constraint(each) for each in value.constraints]
-    return {"kind": kind, "name": own, **fields}
+    return {"kind": kind, "name": short_name, **fields}

@@ -8,14 +8,14 @@ import msgspec
 
 from node.api.cluster.users import WorkloadsDocument, workloads
 from node.api.framework import node_documents
-from node.api.framework.forward import from_all
+from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import TokenDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.base.security.tokens import ID, LIFETIME_S_MAX, Role
-from node.peers.token_registry import TokenRegister
+from node.peers.token_registry import TokenRegistry
 from scheduler.model.notice import NoticeKind
 
 PATH = "/v1/tokens"
@@ -30,7 +30,7 @@ class RevokedTokenDocument(TokenDocument, frozen=True, kw_only=True):
 @route("GET /v1/tokens", headers=MISSING)
 async def list_tokens(context: RequestContext) -> list[TokenDocument]:
     """List the tokens that were shown to any node and are good still. Users see their own."""
-    return await _everywhere(context)
+    return await _list_cluster_tokens(context)
 
 
 @route("DELETE /v1/tokens/{token}", status=202, headers=MISSING)
@@ -42,39 +42,39 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
         raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token list` shows.")
-    tokens = await _everywhere(context)
+    tokens = await _list_cluster_tokens(context)
     token = next((each for each in tokens if each.id == id_), None)
     if token is None and not context.principal.admin:
         if context.missing:
             raise PeerUnreachable(min(context.missing), f"it may be the only node that has seen token {id_}")
         raise NotFound(f"You have not used a token with ID {id_}. Ask an administrator to revoke it.")
-    token = token or _unseen(id_)
-    silent = await _register(context).revoke(id_, token.expires_unix_s)
+    token = token or _unused_token(id_)
+    unresponsive = await _register(context).revoke(id_, token.expires_unix_s)
     running = await workloads(context, token.name) if token.name else msgspec.UNSET
-    context.missing = [*silent, *node_documents.others(context.services)[1]]
-    context.tell(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
+    context.missing = [*unresponsive, *node_documents.other_nodes(context.services)[1]]
+    context.record_event(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
     return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=running)
 
 
-def _unseen(id_: str) -> TokenDocument:
+def _unused_token(id_: str) -> TokenDocument:
     """Return a document for a token that nobody has used: all that is known is that it ends within ten years."""
     last = int(time.time()) + LIFETIME_S_MAX
     return TokenDocument(id=id_, name="", role=Role.USER, issued_unix_s=0, expires_unix_s=last)
 
 
-async def _everywhere(context: RequestContext) -> list[TokenDocument]:
-    me = context.principal
+async def _list_cluster_tokens(context: RequestContext) -> list[TokenDocument]:
+    principal = context.principal
     tokens = {
-        each.id: shown(TokenDocument, each)
+        each.id: to_document(TokenDocument, each)
         for each in _register(context).seen(time.time())
-        if me.admin or each.name == me.name
+        if principal.admin or each.name == principal.name
     }
-    others = await from_all(context, TokenDocument, get=PATH)
-    tokens |= {each.id: each for each in others if not _register(context).revoked(each.id)}
+    others = await collect_from_all(context, TokenDocument, get=PATH)
+    tokens |= {each.id: each for each in others if not _register(context).is_revoked(each.id)}
     return sorted(tokens.values(), key=lambda each: (each.name, each.issued_unix_s))
 
 
-def _register(context: RequestContext) -> TokenRegister:
+def _register(context: RequestContext) -> TokenRegistry:
     if context.services.tokens is None:
         raise NotFound("this node has no cluster key (cluster.key_file), so it takes no tokens")
     return context.services.tokens

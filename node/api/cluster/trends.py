@@ -10,7 +10,7 @@ import msgspec
 from node.api.framework.forward import at_node
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answering, route
+from node.api.framework.routes import LocalHandler, route
 from node.api.schema.documents import Amounts
 from node.driver.trends import SPANS, Step
 
@@ -44,8 +44,8 @@ class TrendDocument(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[LoadDocument]
 
 
-async def _at_named(context: RequestContext, answer: Answering) -> Any:
-    return await at_node(context, answer, context.text("node") or context.services.node)
+async def _at_named(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    return await at_node(context, handle_locally, context.text("node") or context.services.node)
 
 
 @route(
@@ -57,7 +57,7 @@ async def _at_named(context: RequestContext, answer: Answering) -> Any:
 async def show(context: RequestContext) -> TrendDocument:
     """Say how full the cluster or a node was, how long the queue, and how tasks ended."""
     name, span, load = context.text("node"), context.text("span"), context.services.load
-    step_s, steps = SPANS[span].step_s, (load.own if name else load.cluster).steps(span, time.time())
+    step_s, steps = SPANS[span].step_s, (load.local if name else load.cluster).steps(span, time.time())
     return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from node.api.framework import node_documents
-from node.api.framework.forward import from_all
+from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import JobSummaryDocument
@@ -76,11 +76,11 @@ async def workloads(context: RequestContext, user: str) -> WorkloadsDocument:
     """Collect a user's workloads from all nodes. Nodes that do not respond are added to `context.missing`."""
     services = context.services
     query = f"/v1/jobs?owner={user}&state=pending,running&limit={JOBS_MAX + 1}"
-    others = await from_all(context, JobSummaryDocument, get=query)
+    others = await collect_from_all(context, JobSummaryDocument, get=query)
     own = services.jobs.machine.jobs(JobFilter(owner=user, states=UNFINISHED, limit=JOBS_MAX + 1))
     # Nodes of the first release ignore the filter.
     jobs = {job.id for job in own} | {job.id for job in others if job.owner == user and job.state in UNFINISHED}
-    sites, missing = await services.sites.all_of(user)
+    sites, missing = await services.sites.list_sites(user)
     context.missing = sorted({*context.missing, *missing})
     return WorkloadsDocument(
         schedules=sorted(each.name for each in services.jobs.machine.parts.schedules.definitions.all(user)),
@@ -96,9 +96,9 @@ async def _change(context: RequestContext, *, suspended: bool) -> UserDocument:
     if suspended and name == caller:
         raise InvalidValue("user", name, "expected another user: you cannot suspend yourself")
     unconfirmed = await context.services.suspensions.change(name, caller, suspended=suspended)
-    context.tell(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
+    context.record_event(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
     document = await workloads(context, name)
-    context.missing = sorted({*unconfirmed, *node_documents.others(context.services)[1]})
+    context.missing = sorted({*unconfirmed, *node_documents.other_nodes(context.services)[1]})
     return msgspec.structs.replace(_document(context, name), workloads=document)
 
 

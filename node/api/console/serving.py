@@ -63,7 +63,7 @@ def routes() -> list[Route]:
     def serve(request: Request) -> Response:
         # A name is looked up, never joined to a folder: there is no path that could lead elsewhere.
         file = files.get(request.path_params["name"] or INDEX)
-        return Response("Not found\n", 404, HEADERS, "text/plain") if file is None else _answer(request, file)
+        return Response("Not found\n", 404, HEADERS, "text/plain") if file is None else _file_response(request, file)
 
     return [
         Route("/", _to_console),
@@ -72,13 +72,13 @@ def routes() -> list[Route]:
     ]
 
 
-def _read(folder: Path) -> dict[str, _File]:
+def _read(directory: Path) -> dict[str, _File]:
     files = {}
-    for path in sorted(folder.rglob("*")):
+    for path in sorted(directory.rglob("*")):
         if path.suffix in TYPES:
             content = path.read_bytes()
             etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-            files[path.relative_to(folder).as_posix()] = _File(content, TYPES[path.suffix], etag)
+            files[path.relative_to(directory).as_posix()] = _File(content, TYPES[path.suffix], etag)
     return files
 
 
@@ -86,7 +86,7 @@ def _to_console(_request: Request) -> Response:
     return RedirectResponse(PREFIX, 307, HEADERS)
 
 
-def _answer(request: Request, file: _File) -> Response:
+def _file_response(request: Request, file: _File) -> Response:
     headers = {**HEADERS, "etag": file.etag}
     known = {each.strip().removeprefix("W/") for each in request.headers.get("if-none-match", "").split(",")}
     if known & {file.etag, "*"}:

@@ -21,11 +21,11 @@ from dataclasses import replace
 import trio
 
 from cluster import KeyRing
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import BadToken, InvalidValue, MalformedToken, NotPermitted, RevokedToken, UserSuspended
 from node.base.security.tokens import Claims, Principal, Role, Tokens, check_user_name
 from node.peers.suspensions import Suspensions
-from node.peers.token_registry import TokenRegister
+from node.peers.token_registry import TokenRegistry
 from scheduler.model.spec.user import HostUser
 
 ACCOUNT, LOCAL_UID = "account", "uid"
@@ -33,7 +33,7 @@ ACCOUNT, LOCAL_UID = "account", "uid"
 LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0
-LOOK_S = 2.0
+RECHECK_INTERVAL_S = 2.0
 """How long an answer may go on after its token has ended."""
 
 
@@ -43,7 +43,7 @@ class Authenticator:
     def __init__(
         self,
         key_ring: KeyRing | None,
-        register: TokenRegister | None = None,
+        register: TokenRegistry | None = None,
         first_seen: Callable[[Claims], None] = lambda claims: None,
         suspensions: Suspensions | None = None,
     ) -> None:
@@ -56,8 +56,8 @@ class Authenticator:
         self._keys: tuple[bytes, ...] = ()
         self._tokens = Tokens()
         # A token's check is remembered for a moment: front ends send the same one thousands of times.
-        self._known: OrderedDict[str, tuple[float, Principal]] = OrderedDict()
-        self._answering: dict[trio.CancelScope, str] = {}
+        self._cache: OrderedDict[str, tuple[float, Principal]] = OrderedDict()
+        self._active_requests: dict[trio.CancelScope, str] = {}
 
     def principal(self, headers: Mapping[str, str], state: Mapping[str, object]) -> Principal:
         """Return the caller; `state`: what is known of the connection."""
@@ -67,16 +67,16 @@ class Authenticator:
         account = state.get(ACCOUNT)
         assert account is None or isinstance(account, HostUser)
         if "authorization" not in headers and LOCAL_UID in state:
-            return _local(account, state[LOCAL_UID])
+            return _local_principal(account, state[LOCAL_UID])
         principal = self.verify(_bearer(headers))
-        own = account is not None and account.name == principal.name
-        return replace(principal, account=account) if own else principal
+        is_same_user = account is not None and account.name == principal.name
+        return replace(principal, account=account) if is_same_user else principal
 
     def verify(self, token: str) -> Principal:
         """Return the principal of a token. Raises BadToken, on a node without keys for every token."""
         if self._ring is None:
             raise MalformedToken("This node has no cluster key, so it cannot verify tokens.")
-        self._follow(self._ring)
+        self._refresh(self._ring)
         principal = self._verify(token)
         self.check_not_suspended(principal)
         return principal
@@ -89,18 +89,18 @@ class Authenticator:
             )
 
     @contextmanager
-    def while_good(self, headers: Mapping[str, str]) -> Iterator[None]:
+    def while_token_valid(self, headers: Mapping[str, str]) -> Iterator[None]:
         """Cancel the block when the request's token is no longer good, and raise BadToken with the reason."""
         if self._ring is None or "authorization" not in headers:
             yield
             return
         token = _bearer(headers)
         with trio.CancelScope() as scope:
-            self._answering[scope] = token
+            self._active_requests[scope] = token
             try:
                 yield
             finally:
-                del self._answering[scope]
+                del self._active_requests[scope]
         if scope.cancelled_caught:
             self.verify(token)
             raise RevokedToken("The token was temporarily invalid. Retry the request.")
@@ -108,13 +108,13 @@ class Authenticator:
     async def watch(self) -> None:
         """Check the tokens of long answers until cancelled: a token may be revoked, expire or lose its key."""
         while True:
-            await rest(LOOK_S)
-            ended = {token for token in set(self._answering.values()) if not self._is_good(token)}
-            for scope, token in list(self._answering.items()) if ended else ():
-                if token in ended:
+            await aligned_sleep(RECHECK_INTERVAL_S)
+            invalid = {token for token in set(self._active_requests.values()) if not self._is_valid(token)}
+            for scope, token in list(self._active_requests.items()) if invalid else ():
+                if token in invalid:
                     scope.cancel()
 
-    def _is_good(self, token: str) -> bool:
+    def _is_valid(self, token: str) -> bool:
         try:
             self.verify(token)
         except BadToken:
@@ -126,31 +126,31 @@ class Authenticator:
         if self._ring is None:
             check_local(headers)
 
-    def _follow(self, ring: KeyRing) -> None:
+    def _refresh(self, ring: KeyRing) -> None:
         """Forget all checked tokens when the cluster's keys or the revoked tokens have changed."""
         revision = self._register.revision if self._register is not None else 0
         if ring.keys != self._keys or revision != self._revision:
             self._revision = revision
             self._keys = ring.keys
             self._tokens = Tokens(*ring.keys)
-            self._known.clear()
+            self._cache.clear()
 
     def _verify(self, token: str) -> Principal:
         now = time.time()
-        known = self._known.get(token)
-        if known is not None and 0 <= now - known[0] < CACHE_S:
-            return known[1]
-        self._known.pop(token, None)
+        cached = self._cache.get(token)
+        if cached is not None and 0 <= now - cached[0] < CACHE_S:
+            return cached[1]
+        self._cache.pop(token, None)
         claims = self._tokens.read(token, now)
         if self._register is not None:
-            if self._register.revoked(claims.id):
+            if self._register.is_revoked(claims.id):
                 raise RevokedToken(f"Token {claims.id} has been revoked. Ask an administrator for a new token.")
-            if self._register.saw(claims):
+            if self._register.record_use(claims):
                 self._first_seen(claims)
         principal = Principal(claims.name, claims.role, token=claims.id)
-        self._known[token] = (now, principal)
-        if len(self._known) > CACHE_ENTRIES_MAX:
-            self._known.popitem(last=False)
+        self._cache[token] = (now, principal)
+        if len(self._cache) > CACHE_ENTRIES_MAX:
+            self._cache.popitem(last=False)
         return principal
 
 
@@ -163,7 +163,7 @@ def _bearer(headers: Mapping[str, str]) -> str:
     return token.strip()
 
 
-def _local(account: HostUser | None, uid: object) -> Principal:
+def _local_principal(account: HostUser | None, uid: object) -> Principal:
     if account is None:
         raise NotPermitted(
             f"The account with UID {uid} needs a token to use this node. "

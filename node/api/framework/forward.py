@@ -18,14 +18,23 @@ from starlette.responses import Response
 from starlette.routing import Route, Router
 
 from node.api.framework import node_documents
-from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, carry_out
+from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import ROUTES, Answering, Resource
+from node.api.framework.routes import ROUTES, LocalHandler, Resource
 from node.api.framework.services import Services
-from node.base.errors import Busy, HomeAway, InvalidValue, NotFound, PeerError, PeerRefused, PeerUnreachable, shorten
+from node.base.errors import (
+    Busy,
+    HomeUnreachable,
+    InvalidValue,
+    NotFound,
+    PeerError,
+    PeerRefused,
+    PeerUnreachable,
+    shorten,
+)
 from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
-from node.peers.rpc import of_all
+from node.peers.rpc import call_all
 from scheduler.model.errors import ForeignJob, UnknownJob
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobSpec
@@ -39,8 +48,8 @@ FORWARD_TIMEOUT_S = 10.0
 FAN_OUT_TIMEOUT_S = 2.0
 GONE = ("failed", "left")
 """States of members that are still asked, in case gossip is late, but with a short timeout."""
-KEEPER_PATIENCE_S = 45.0
-KEEPER_RETRY_S = 0.5
+CONTROLLER_TIMEOUT_S = 45.0
+CONTROLLER_RETRY_S = 0.5
 """Longer than it takes to replace a lost keeper (the default of scheduler.lost_grace_s)."""
 JOB_ID_MAX = 2**63 - 1
 
@@ -51,7 +60,7 @@ _decode_response = msgspec.msgpack.Decoder(ForwardedResponse).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-RECORDED = ("/v1/jobs", "/v1/jobs/{id}", "/v1/jobs/{id}/explain", "/v1/jobs/{id}/script")
+RECORD_ROUTES = ("/v1/jobs", "/v1/jobs/{id}", "/v1/jobs/{id}/explain", "/v1/jobs/{id}/script")
 """Questions about a home that others can answer from its record."""
 
 
@@ -88,28 +97,28 @@ def chosen_task(context: RequestContext) -> int:
     return context.integer("task") if element is None else element[1]
 
 
-def home_of(services: Services, wanted: int) -> str | None:
+def home_of(services: Services, requested_id: int) -> str | None:
     """Return the home of a job by its id; None if no known node can be it."""
-    home = services.peers.home_of(wanted)
-    return services.node if home is None and home_number(wanted) == services.number() else home
+    home = services.peers.home_of(requested_id)
+    return services.node if home is None and home_number(requested_id) == services.number() else home
 
 
-def home_named(services: Services, id_: int) -> str:
+def issuing_home(services: Services, id_: int) -> str:
     """Return the home that gave out a job's id, even if it has long been away; "" if none ever did."""
     return home_of(services, id_) or services.jobs.machine.home_of(home_number(id_))
 
 
-def known_home(services: Services, wanted: int) -> str:
+def known_home(services: Services, requested_id: int) -> str:
     """Return the home of a job by its id. Raises HomeAway if it is only away, UnknownJob if there is none."""
-    home = home_of(services, wanted)
+    home = home_of(services, requested_id)
     if home is None:
-        if absent := home_named(services, wanted):
-            raise HomeAway(absent, wanted, "it has not been seen recently")
-        raise UnknownJob(f"Job {wanted} not found: no node in this cluster has issued this ID.")
+        if absent := issuing_home(services, requested_id):
+            raise HomeUnreachable(absent, requested_id, "it has not been seen recently")
+        raise UnknownJob(f"Job {requested_id} not found: no node in this cluster has issued this ID.")
     return home
 
 
-async def at_home(context: RequestContext, answer: Answering, wait_s: float = 0.0) -> Any:
+async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s: float = 0.0) -> Any:
     """Answer a request about the job in the path: here if this is its home, else by asking the home.
 
     The context gets the job and the tasks that are meant; UnknownJob unless it is the caller's to see. `wait_s`: how
@@ -119,54 +128,56 @@ async def at_home(context: RequestContext, answer: Answering, wait_s: float = 0.
     services, text, path = context.services, context.path("id"), str(context.request.scope["path"])
     wait_s = context.wait_s() if context.declares("wait_s") else wait_s
     has_tasks = context.declares("tasks")
-    wanted = job_id(text.partition(".")[0] if has_tasks else text)
+    requested_id = job_id(text.partition(".")[0] if has_tasks else text)
     context.tasks = chosen_tasks(context) if has_tasks else ()
     if context.tasks:
-        path = f"{PREFIX}jobs/{wanted}.{format_ranges(context.tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
-    home = home_of(services, wanted)
+        path = f"{PREFIX}jobs/{requested_id}.{format_ranges(context.tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
+    home = home_of(services, requested_id)
     if home == services.node:
-        context.job = visible(services, context.principal, (services.jobs.machine.element(wanted) or (wanted,))[0])
-        return await answer()
+        context.job = get_visible_job(
+            services, context.principal, (services.jobs.machine.element(requested_id) or (requested_id,))[0]
+        )
+        return await handle_locally()
     if context.forwarded:
-        raise ForeignJob(f"Node {services.node} is not the home node of job {wanted}.")
-    home = known_home(services, wanted)
-    patience_s = FAN_OUT_TIMEOUT_S if services.member_state(home) in GONE else FORWARD_TIMEOUT_S
+        raise ForeignJob(f"Node {services.node} is not the home node of job {requested_id}.")
+    home = known_home(services, requested_id)
+    timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(home) in GONE else FORWARD_TIMEOUT_S
     try:
         if not wait_s:
-            return _response(await _ask(context, home, METHOD, patience_s, path=path))
+            return _to_http_response(await _forward(context, home, METHOD, timeout_s, path=path))
         with services.long_polls.by(context.principal.name):
-            return _response(await _ask(context, home, WAITING_METHOD, patience_s + wait_s, path=path))
+            return _to_http_response(await _forward(context, home, WAITING_METHOD, timeout_s + wait_s, path=path))
     except PeerUnreachable as error:
-        raise HomeAway(home, wanted, error.why) from None
+        raise HomeUnreachable(home, requested_id, error.why) from None
 
 
-def visible(services: Services, caller: Principal, wanted: int) -> JobView:
+def get_visible_job(services: Services, caller: Principal, requested_id: int) -> JobView:
     """Return a job of this home, without its tasks; UnknownJob unless it is there and the caller's to see."""
     with suppress(UnknownJob):
-        job = services.jobs.machine.job(wanted, 0, 0)
+        job = services.jobs.machine.job(requested_id, 0, 0)
         if job.owner == caller.name or caller.operator:
             return job
     # One text for both: a foreign job must look like none.
-    raise UnknownJob(f"Job {wanted} not found.")
+    raise UnknownJob(f"Job {requested_id} not found.")
 
 
-async def is_there(context: RequestContext, home: str, wanted: int) -> bool:
+async def job_may_exist(context: RequestContext, home: str, requested_id: int) -> bool:
     """Whether a job of another home exists and the caller may see it; true, too, if that home is silent."""
-    answer = await _try(context, home, FAN_OUT_TIMEOUT_S, f"{PREFIX}jobs/{wanted}?count=0")
-    return answer is None or answer.status != 404
+    response = await _try_forward(context, home, FAN_OUT_TIMEOUT_S, f"{PREFIX}jobs/{requested_id}?count=0")
+    return response is None or response.status != 404
 
 
 async def get_from(context: RequestContext, node: str, path: str) -> bytes | None:
     """Ask one node for something; None if it gives no good answer in time."""
-    answer = await _try(context, node, FAN_OUT_TIMEOUT_S, path)
-    return answer.body if answer is not None and answer.status == 200 else None
+    response = await _try_forward(context, node, FAN_OUT_TIMEOUT_S, path)
+    return response.body if response is not None and response.status == 200 else None
 
 
-async def at_node(context: RequestContext, answer: Answering, name: str | None = None) -> Any:
+async def at_node(context: RequestContext, handle_locally: LocalHandler, name: str | None = None) -> Any:
     """Answer a request about a node (None: the one in the path): here if it is this one, else by asking it."""
     name = context.path("name") if name is None else name
     if name == context.services.node:
-        return await answer()
+        return await handle_locally()
     if (
         not context.forwarded
         and context.services.peers.address_of(name) is None
@@ -174,26 +185,26 @@ async def at_node(context: RequestContext, answer: Answering, name: str | None =
     ):
         raise PeerUnreachable(name, "it was a member earlier but has not been seen recently")
     if context.forwarded or context.services.peers.address_of(name) is None:
-        close = did_you_mean(name, (str(member["name"]) for member in context.services.members()))
-        raise NotFound(f"Node {shorten(name)} not found{close or '.'}")
-    return _response(await _ask(context, name, METHOD, FORWARD_TIMEOUT_S))
+        suggestion = did_you_mean(name, (str(member["name"]) for member in context.services.members()))
+        raise NotFound(f"Node {shorten(name)} not found{suggestion or '.'}")
+    return _to_http_response(await _forward(context, name, METHOD, FORWARD_TIMEOUT_S))
 
 
-async def at_leader(context: RequestContext, answer: Answering) -> Any:
+async def at_leader(context: RequestContext, handle_locally: LocalHandler) -> Any:
     """Answer a request about the queue: here if this node leads, else by asking the leader."""
     leader = context.services.jobs.machine.leader
     if context.forwarded or leader == context.services.node:
-        return await answer()
-    return _response(await _ask(context, leader, METHOD, FORWARD_TIMEOUT_S))
+        return await handle_locally()
+    return _to_http_response(await _forward(context, leader, METHOD, FORWARD_TIMEOUT_S))
 
 
-async def at_keeper(
+async def at_controller(
     context: RequestContext,
     key: str,
-    answer: Answering,
+    handle_locally: LocalHandler,
     wait_s: float = 0.0,
     *,
-    alone: bool = False,
+    local_fallback: bool = False,
     specs: tuple[JobSpec, ...] = (),
 ) -> Any:
     """Answer a request about a service: here if this node keeps it, else by asking its keeper.
@@ -206,35 +217,35 @@ async def at_keeper(
     before = f"{PREFIX}services/"
     rest = str(context.request.scope["path"]).removeprefix(before + context.path("name"))
     path = before + key.rpartition("/")[2] + rest
-    deadline_s = trio.current_time() + KEEPER_PATIENCE_S
-    patience_s = FAN_OUT_TIMEOUT_S if alone and not wait_s else FORWARD_TIMEOUT_S + wait_s
+    deadline_s = trio.current_time() + CONTROLLER_TIMEOUT_S
+    timeout_s = FAN_OUT_TIMEOUT_S if local_fallback and not wait_s else FORWARD_TIMEOUT_S + wait_s
     while True:
-        keeper = services.machine.service_keeper(key, specs)
-        if context.forwarded or keeper == context.services.node:
-            return await answer()
+        controller = services.machine.service_keeper(key, specs)
+        if context.forwarded or controller == context.services.node:
+            return await handle_locally()
         method = WAITING_METHOD if wait_s else METHOD
-        trouble = PeerUnreachable(
-            keeper, "it is this service's controller, and is unreachable or runs a release without services"
+        last_error = PeerUnreachable(
+            controller, "it is this service's controller, and is unreachable or runs a release without services"
         )
-        if services.machine.keeps_services(keeper):
+        if services.machine.can_control_services(controller):
             try:
-                return _response(await _ask(context, keeper, method, patience_s, path=path))
+                return _to_http_response(await _forward(context, controller, method, timeout_s, path=path))
             except PeerUnreachable as error:
-                trouble = error
-        if alone:
-            return await answer()
+                last_error = error
+        if local_fallback:
+            return await handle_locally()
         if trio.current_time() > deadline_s:
-            raise trouble
-        await trio.sleep(KEEPER_RETRY_S)
+            raise last_error
+        await trio.sleep(CONTROLLER_RETRY_S)
 
 
-def _response(answer: ForwardedResponse) -> Response:
-    response = Response(answer.body, status_code=answer.status)
-    response.raw_headers[:] = [*answer.headers, (b"content-length", str(len(answer.body)).encode())]
+def _to_http_response(forwarded: ForwardedResponse) -> Response:
+    response = Response(forwarded.body, status_code=forwarded.status)
+    response.raw_headers[:] = [*forwarded.headers, (b"content-length", str(len(forwarded.body)).encode())]
     return response
 
 
-async def to_all(
+async def fan_out(
     context: RequestContext,
     nodes: Sequence[str],
     get: str | None = None,
@@ -244,30 +255,32 @@ async def to_all(
 
     `get`: the path to ask for, instead of forwarding the request itself.
     """
-    asked = await of_all(nodes, lambda node: _try(context, node, timeout_s, get))
-    answers = {node: answer for node, answer in asked.items() if answer is not None and answer.status == 200}
-    return answers, sorted(set(nodes) - set(answers))
+    results = await call_all(nodes, lambda node: _try_forward(context, node, timeout_s, get))
+    responses = {
+        node: response for node, response in results.items() if response is not None and response.status == 200
+    }
+    return responses, sorted(set(nodes) - set(responses))
 
 
-async def from_all(context: RequestContext, kind: type[Row], get: str | None = None) -> list[Row]:
+async def collect_from_all(context: RequestContext, kind: type[Row], get: str | None = None) -> list[Row]:
     """Return what all other nodes answer, each with a list; those that give none are named beside the answer.
 
     A node that was asked by another one asks nobody.
     """
     if context.forwarded:
         return []
-    others, away = node_documents.others(context.services)
-    answers, missing = await to_all(context, others, get=get)
-    context.missing += [*missing, *away]
+    others, unreachable = node_documents.other_nodes(context.services)
+    responses, missing = await fan_out(context, others, get=get)
+    context.missing += [*missing, *unreachable]
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]
-    return [row for answer in answers.values() for row in decode(answer.body)]
+    return [row for response in responses.values() for row in decode(response.body)]
 
 
 async def from_records(context: RequestContext, homes: Sequence[str]) -> dict[str, ForwardedResponse]:
     """Return what these homes, which are away, would answer to a question about jobs, as far as others can tell."""
     request = _as_forwarded(context)
-    answers = {home: await answer_for(context.services, home, request) for home in homes}
-    return {home: answer for home, answer in answers.items() if answer is not None}
+    responses = {home: await serve_from_record(context.services, home, request) for home in homes}
+    return {home: response for home, response in responses.items() if response is not None}
 
 
 def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
@@ -276,15 +289,17 @@ def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
     return ForwardedRequest(scope["method"], path or scope["path"], query, caller.name, caller.role, body)
 
 
-async def _try(context: RequestContext, node: str, timeout_s: float, get: str | None) -> ForwardedResponse | None:
+async def _try_forward(
+    context: RequestContext, node: str, timeout_s: float, get: str | None
+) -> ForwardedResponse | None:
     """Ask a node; None if it does not answer in time."""
     try:
-        return await _ask(context, node, METHOD, timeout_s, get)
+        return await _forward(context, node, METHOD, timeout_s, get)
     except (PeerError, Busy):
         return None
 
 
-async def _ask(
+async def _forward(
     context: RequestContext, node: str, method: str, timeout_s: float, get: str | None = None, path: str = ""
 ) -> ForwardedResponse:
     request = _as_forwarded(context, path)
@@ -292,26 +307,26 @@ async def _ask(
         path, _, query = get.partition("?")
         request = ForwardedRequest("GET", path, query.encode(), context.principal.name, context.principal.role)
     services, waits = context.services, method == WAITING_METHOD
-    is_away = services.member_state(node) != "alive"
-    if is_away and not waits and (recorded := await answer_for(services, node, request)) is not None:
+    is_unreachable = services.member_state(node) != "alive"
+    if is_unreachable and not waits and (recorded := await serve_from_record(services, node, request)) is not None:
         return recorded
     try:
-        answer = await services.peers.call(node, method, _encode(request), timeout_s)
-        return _decode_response(answer)
+        response = await services.peers.call(node, method, _encode(request), timeout_s)
+        return _decode_response(response)
     except PeerUnreachable:
-        if is_away or waits or (recorded := await answer_for(services, node, request)) is None:
+        if is_unreachable or waits or (recorded := await serve_from_record(services, node, request)) is None:
             raise
         return recorded
     except msgspec.DecodeError:
         raise PeerRefused(node, "its response to a forwarded request cannot be decoded") from None
 
 
-async def answer_for(services: Services, home: str, request: ForwardedRequest) -> ForwardedResponse | None:
+async def serve_from_record(services: Services, home: str, request: ForwardedRequest) -> ForwardedResponse | None:
     """Return what a home that is away would answer, from its record; None where only the home can tell."""
-    is_question = request.method == "GET" and request.path.startswith("/v1/jobs")
-    jobs = await services.recorded.jobs_of(home) if services.recorded is not None and is_question else None
+    is_job_query = request.method == "GET" and request.path.startswith("/v1/jobs")
+    jobs = await services.recorded.jobs_of(home) if services.recorded is not None and is_job_query else None
     if jobs is None:
         return None
-    its = replace(services, node=home, number=lambda: None, jobs=jobs, recorded=None)
-    routes = [Route(path, Resource(its, ROUTES[path])) for path in RECORDED]
-    return await carry_out(Router(routes, redirect_slashes=False), request)
+    home_services = replace(services, node=home, number=lambda: None, jobs=jobs, recorded=None)
+    routes = [Route(path, Resource(home_services, ROUTES[path])) for path in RECORD_ROUTES]
+    return await run_forwarded(Router(routes, redirect_slashes=False), request)

@@ -15,7 +15,7 @@ from node.base.errors import InvalidValue, NotFound
 from node.base.security.tokens import Principal, Role
 
 PREFIX = "/v1/"
-KEPT_HEADERS = (
+FORWARDED_HEADERS = (
     *(b"content-type", b"retry-after", b"allow", b"x-fofoca-missing"),
     *(b"x-next-offset", b"x-ended", b"x-attempt", b"x-newest-attempt", b"x-size", b"x-gaps"),
 )
@@ -56,19 +56,19 @@ def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
             ) from None
         if not request.path.startswith(PREFIX):
             raise NotFound(f"Requests for {request.path[:80]!r} cannot be forwarded.")
-        return _encode(await carry_out(app, request))
+        return _encode(await run_forwarded(app, request))
 
     return handle
 
 
-async def carry_out(app: ASGIApp, request: ForwardedRequest) -> ForwardedResponse:
+async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedResponse:
     """Run a forwarded request through an application."""
-    answer = _Answer()
-    await app(_scope(request), _body_of(request), answer.send)
-    return answer.response()
+    collector = _ResponseCollector()
+    await app(_scope(request), _body_of(request), collector.send)
+    return collector.response()
 
 
-class _Answer:
+class _ResponseCollector:
     """Collects an application's answer. Its size is bounded by that of sealed bodies."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class _Answer:
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             self._status = message["status"]
-            self._headers = tuple((name, value) for name, value in message["headers"] if name in KEPT_HEADERS)
+            self._headers = tuple((name, value) for name, value in message["headers"] if name in FORWARDED_HEADERS)
         else:
             self._body += message.get("body", b"")
 

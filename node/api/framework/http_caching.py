@@ -14,15 +14,15 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-PACKED_BYTES_MIN = 1_400
+COMPRESS_BYTES_MIN = 1_400
 IN_THREAD_BYTES_MIN = 128 << 10
-LEVEL = 1
+GZIP_LEVEL = 1
 """For JSON the first level saves nearly as much as higher ones, in a third of the time."""
-_KEPT = re.compile(r"x-|vary|cache-control|etag")
+_HEADERS_IN_304 = re.compile(r"x-|vary|cache-control|etag")
 _GZIP = re.compile(r"(?:^|,)\s*(?:gzip|\*)\s*(?:;\s*q=(?!0(?:\.0*)?\s*(?:,|$))[^,]*)?(?:,|$)", re.IGNORECASE)
 
 
-async def spare(request: Request, response: Response) -> Response:
+async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
     """Return what is to be sent for a successful GET."""
     body = getattr(response, "body", None)  # streams have none
     if not isinstance(body, bytes) or not response.headers.get("content-type", "").startswith("application/json"):
@@ -30,13 +30,13 @@ async def spare(request: Request, response: Response) -> Response:
     tag = f'W/"{hashlib.blake2b(body, digest_size=9).hexdigest()}"'
     response.headers.update({"etag": tag, "cache-control": "private, no-cache", "vary": "accept-encoding"})
     if tag in [each.strip() for each in request.headers.get("if-none-match", "").split(",")]:
-        kept = {name: value for name, value in response.headers.items() if _KEPT.match(name)}
-        return Response(status_code=304, headers=kept)
-    if len(body) >= PACKED_BYTES_MIN and _GZIP.search(request.headers.get("accept-encoding", "")):
+        headers = {name: value for name, value in response.headers.items() if _HEADERS_IN_304.match(name)}
+        return Response(status_code=304, headers=headers)
+    if len(body) >= COMPRESS_BYTES_MIN and _GZIP.search(request.headers.get("accept-encoding", "")):
         if len(body) >= IN_THREAD_BYTES_MIN:
-            packed = await trio.to_thread.run_sync(gzip.compress, body, LEVEL)
+            compressed = await trio.to_thread.run_sync(gzip.compress, body, GZIP_LEVEL)
         else:
-            packed = gzip.compress(body, LEVEL)
-        response.body = packed
-        response.headers.update({"content-encoding": "gzip", "content-length": str(len(packed))})
+            compressed = gzip.compress(body, GZIP_LEVEL)
+        response.body = compressed
+        response.headers.update({"content-encoding": "gzip", "content-length": str(len(compressed))})
     return response

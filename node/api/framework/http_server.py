@@ -16,7 +16,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import InvalidValue
-from node.base.http.heads import Malformed, next_head, read_raw_head
+from node.base.http.heads import Malformed, next_head, parse_raw_head
 from node.base.http.streams import BufferedStream
 from node.gateway.proxy.errors import Refused, refused_head
 from node.gateway.proxy.framing import Body, body_of
@@ -58,12 +58,12 @@ class HttpServer:
         `client`: its address, if it has one; `state`: what else is known of who calls. Waiting for the next request
         goes on within `idle()`, which cuts it short.
         """
-        lasts = True
-        while lasts:
+        keep_alive = True
+        while keep_alive:
             head = None
             try:
                 with idle():
-                    head = await next_head(stream.buffer, stream.more, HEAD_BYTES_MAX)
+                    head = await next_head(stream.buffer, stream.receive_more, HEAD_BYTES_MAX)
                 if head is None:
                     return
                 # Some clients send an empty line after the previous request's body (RFC 9112, section 2.2).
@@ -73,13 +73,13 @@ class HttpServer:
                 await stream.send(REFUSED % refusal.status, self._stall_s)
                 return
             exchange = _Exchange(stream, self._stall_s, request, self._date_now())
-            await self._answer(_scope(request, client, state, exchange), exchange)
+            await self._run_application(_scope(request, client, state, exchange), exchange)
             if not exchange.body.done:  # many clients read no answer before they have sent all
                 with idle():
-                    await exchange.swallow()
-            lasts = exchange.reusable
+                    await exchange.discard_body()
+            keep_alive = exchange.reusable
 
-    async def _answer(self, scope: Scope, exchange: _Exchange) -> None:
+    async def _run_application(self, scope: Scope, exchange: _Exchange) -> None:
         try:
             app = await self._load()
             await app(scope, exchange.receive, exchange.send)
@@ -87,7 +87,7 @@ class HttpServer:
             raise
         except Exception:
             log.exception("request failed")
-        if not exchange.begun:
+        if not exchange.response_started:
             await exchange.send({"type": "http.response.start", "status": 500, "headers": [(b"content-length", b"0")]})
             await exchange.send({"type": "http.response.body"})
 
@@ -117,7 +117,7 @@ def _scope(request: Request, client: tuple[str, int] | None, state: Mapping[str,
         "server": None,
         "state": dict(state),
         "extensions": {},
-        **({WHOLE_BODY: exchange.piece} if exchange.body.done else {}),
+        **({WHOLE_BODY: exchange.chunk} if exchange.body.done else {}),
     }
 
 
@@ -129,68 +129,68 @@ class _Exchange:
         self._stall_s = stall_s
         self._date = date
         self._request = request
-        self._expected = request.expects_continue
-        self._done = self._gone = self._chunked = self._bodiless = False
-        self._last = not request.keeps_alive
-        self._held = b""
+        self._expects_continue = request.expects_continue
+        self._done = self._disconnected = self._chunked = self._bodiless = False
+        self._close_after = not request.keeps_alive
+        self._pending_head = b""
         self.body: Body = body_of(request.length)
-        self.piece: bytes | None = b"" if self.body.done else None
+        self.chunk: bytes | None = b"" if self.body.done else None
         if request.length > 0:
-            self.piece = self.body.take(stream.buffer)
-        self.begun = False
+            self.chunk = self.body.take(stream.buffer)
+        self.response_started = False
 
     @property
     def reusable(self) -> bool:
         """Whether another request may follow."""
-        return self._done and self.body.done and not (self._last or self._gone)
+        return self._done and self.body.done and not (self._close_after or self._disconnected)
 
     async def receive(self) -> Message:
         """Return the next piece of the body; after it, that the client has gone, once it has. InvalidValue."""
-        if self.piece is None and not self.body.done and not self._gone:
-            if self._expected:
-                self._expected = False
+        if self.chunk is None and not self.body.done and not self._disconnected:
+            if self._expects_continue:
+                self._expects_continue = False
                 await self._stream.send(b"HTTP/1.1 100 Continue\r\n\r\n", self._stall_s)
-            await self._take()
-        if self.piece is not None:
-            piece, self.piece = self.piece, None
-            return {"type": "http.request", "body": piece, "more_body": not self.body.done}
-        if not self._gone:
-            await self._stream.until_end()
-        self._gone = True
+            await self._read_chunk()
+        if self.chunk is not None:
+            chunk, self.chunk = self.chunk, None
+            return {"type": "http.request", "body": chunk, "more_body": not self.body.done}
+        if not self._disconnected:
+            await self._stream.wait_for_eof()
+        self._disconnected = True
         return {"type": "http.disconnect"}
 
-    async def _take(self) -> None:
+    async def _read_chunk(self) -> None:
         """Have the next piece of the body, or know that the client has gone."""
         try:
-            while (piece := self.body.take(self._stream.buffer)) is None and not self._gone:
-                self._gone = not await self._stream.more()
+            while (chunk := self.body.take(self._stream.buffer)) is None and not self._disconnected:
+                self._disconnected = not await self._stream.receive_more()
         except Refused as refusal:
-            self._last = True
+            self._close_after = True
             raise InvalidValue("body", "", f"The body is not valid HTTP/1.1: {refusal.detail.rstrip('.')}.") from None
-        self.piece = piece
+        self.chunk = chunk
 
-    async def swallow(self) -> None:
+    async def discard_body(self) -> None:
         """Take what is left of the body."""
         with suppress(InvalidValue):
-            while not (self.body.done or self._gone or self._expected):
-                await self._take()
+            while not (self.body.done or self._disconnected or self._expects_continue):
+                await self._read_chunk()
 
     async def send(self, message: Message) -> None:
         """Take the answer's head, or send a piece of its body, even an empty one, with what was held back: one packet
         and system call less. Who has gone is told of by `receive` alone."""
         if message["type"] == "http.response.start":
-            self._held = self._head(message["status"], message.get("headers", ()))
+            self._pending_head = self._head(message["status"], message.get("headers", ()))
             return
         more = message.get("more_body", False)
-        data, self._held = self._held + self._framed(message.get("body", b""), more), b""
-        self.begun = True
+        data, self._pending_head = self._pending_head + self._framed(message.get("body", b""), more), b""
+        self.response_started = True
         try:
-            if not more and not self._gone:
+            if not more and not self._disconnected:
                 await self._stream.send_last(data, self._stall_s)
-            elif data and not self._gone:
+            elif data and not self._disconnected:
                 await self._stream.send(data, self._stall_s)
         except trio.BrokenResourceError:
-            self._gone = True
+            self._disconnected = True
             self._stream.close()  # whoever waits for its next word has waited long enough
         self._done = not more
 
@@ -199,15 +199,15 @@ class _Exchange:
         self._bodiless = status in _NO_BODY or self._request.method == "HEAD"
         if not self._bodiless and all(name != b"content-length" for name, _ in fields):
             self._chunked = self._request.minor == 1
-            self._last |= not self._chunked  # an older client knows the end by that of the connection
+            self._close_after |= not self._chunked  # an older client knows the end by that of the connection
         if self._chunked:
             fields.append((b"transfer-encoding", b"chunked"))
-        if self._last:
+        if self._close_after:
             fields.append((b"connection", b"close"))
         elif self._request.minor == 0:  # An HTTP/1.0 client otherwise waits for the connection to close.
             fields.append((b"connection", b"keep-alive"))
         head = b"\r\n".join([b"HTTP/1.1 %d " % status, *[b"%b: %b" % field for field in fields]])
-        if len(read_raw_head(head)[1]) != len(fields):  # a value with a line of its own
+        if len(parse_raw_head(head)[1]) != len(fields):  # a value with a line of its own
             raise ValueError(f"The response has an invalid header: {fields}")
         return head + b"\r\n\r\n"
 

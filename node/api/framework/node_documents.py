@@ -15,16 +15,16 @@ import trio
 
 from node.api.framework.services import Services
 from node.api.schema.documents import Amounts, NodeDocument, NodeReservationDocument, Ratios
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Reservation
-from scheduler.placement.requirements import stands_at
+from scheduler.placement.requirements import failover_host
 from scheduler.views import NodeStatus
 
 REACHABLE_STATES = ("alive", "suspect")
 STATES = ("alive", "suspect", "down", "failed", "left")
-IN_ONE_GO = 200
+ENCODE_BATCH_SIZE = 200
 Reservations = Mapping[str, tuple[NodeReservationDocument, ...]]
 _UNKNOWN = Report(node="", number=0, boot_epoch=0, sequence=0, capacity=Resources(), allocatable=Resources())
 
@@ -41,22 +41,24 @@ class NodeFacts(NamedTuple):
 
 def states(services: Services) -> dict[str, str]:
     """Return the state of every node by name: gossip's word where it has one, else the scheduler's."""
-    heard = services.member_states()
-    return {node.name: heard.get(node.name) or _state(node) for node in services.jobs.machine.nodes()} | heard
+    gossip_states = services.member_states()
+    return {
+        node.name: gossip_states.get(node.name) or _state(node) for node in services.jobs.machine.nodes()
+    } | gossip_states
 
 
 def host_states(services: Services) -> dict[str, str]:
     """Return the states as people are told them: a host is lost, also while a stand-in answers under its name."""
-    lost = (node.name for node in services.jobs.machine.nodes() if stands_at(node.report))
+    lost = (node.name for node in services.jobs.machine.nodes() if failover_host(node.report))
     known = states(services)
-    return known | {name: _of_lost_host(known[name]) for name in lost}
+    return known | {name: _failed_host_state(known[name]) for name in lost}
 
 
-def _of_lost_host(stand_in_state: str) -> str:
-    return "left" if stand_in_state == "left" else "failed"
+def _failed_host_state(failover_state: str) -> str:
+    return "left" if failover_state == "left" else "failed"
 
 
-def others(services: Services) -> tuple[list[str], list[str]]:
+def other_nodes(services: Services) -> tuple[list[str], list[str]]:
     """Return the other nodes that can be asked, and those that can't: lists lack what only these know.
 
     Nodes that have left count, too: their containers may run on during an upgrade.
@@ -82,20 +84,20 @@ def document(services: Services, name: str) -> NodeDocument | None:
 
 async def encode_all(services: Services) -> bytes:
     """Return every node this one has heard of, as JSON."""
-    leader, former, encoded = services.jobs.machine.leader, services.node_texts, 0
+    leader, cache, encoded = services.jobs.machine.leader, services.encoded_nodes, 0
     reservations = _reservations(services)
     texts: dict[str, tuple[object, bytes]] = {}
     for node in services.jobs.machine.nodes():
         facts = _facts(services, node, leader, reservations)
-        known = former.get(node.name)
+        known = cache.get(node.name)
         if known is None or known[0] != facts:
             known = facts, msgspec.json.encode(_document(facts))
             encoded += 1
-            if encoded % IN_ONE_GO == 0:
+            if encoded % ENCODE_BATCH_SIZE == 0:
                 await trio.lowlevel.checkpoint()
         texts[node.name] = known
-    former.clear()
-    former.update(texts)
+    cache.clear()
+    cache.update(texts)
     return b"[" + b",".join([text for _, text in texts.values()]) + b"]"
 
 
@@ -105,8 +107,10 @@ def _reservations(services: Services) -> Reservations:
     known = [(name, each) for name, each in services.jobs.machine.settings() if isinstance(each, Reservation)]
     for name, value in sorted(known, key=lambda pair: pair[1].start_unix_s):
         if value.end_unix_s > time.time():
-            own = name.partition("/")[2]
-            window = NodeReservationDocument(name=own, start_unix_s=value.start_unix_s, end_unix_s=value.end_unix_s)
+            reservation_name = name.partition("/")[2]
+            window = NodeReservationDocument(
+                name=reservation_name, start_unix_s=value.start_unix_s, end_unix_s=value.end_unix_s
+            )
             by_node |= {node: (*by_node.get(node, ()), window) for node in value.nodes}
     return by_node
 
@@ -125,14 +129,14 @@ def _facts(services: Services, node: NodeStatus, leader: str, reservations: Rese
 
 
 def _document(facts: NodeFacts) -> NodeDocument:
-    report, stand_in = facts.report, stands_at(facts.report)
-    return shown(
+    report, stand_in = facts.report, failover_host(facts.report)
+    return to_document(
         NodeDocument,
         report,
         name=facts.name,
         address=facts.address,
         number=facts.number or None,
-        state=_of_lost_host(facts.state) if stand_in else facts.state,
+        state=_failed_host_state(facts.state) if stand_in else facts.state,
         stand_in=stand_in if facts.state in REACHABLE_STATES else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
@@ -161,8 +165,8 @@ def _outlook(outlook: Outlook | None) -> dict[str, Any]:
     learns = {"cpu": outlook.learns_cpu, "memory": outlook.learns_memory}
     return {
         "peak": _amounts(outlook.peak),
-        "sure": outlook.sure_permille / 1000,
-        "learns": [name for name, learnt in learns.items() if learnt],
+        "sure": outlook.confidence_permille / 1000,
+        "learns": [name for name, is_learned in learns.items() if is_learned],
         "pressure": {name: share / 100 for name, share in zip(("cpu", "memory", "io"), outlook.pressure, strict=False)},
     }
 

@@ -78,7 +78,7 @@ OWNER = Parameter("owner", "string", "only this user's items")
 OF_USER = Parameter("owner", "string", "the owner, which defaults to the caller. Only operators can name another user")
 
 
-def with_moments(query: bytes, known: Sequence[Parameter], now_unix_s: float) -> bytes:
+def with_unix_times(query: bytes, known: Sequence[Parameter], now_unix_s: float) -> bytes:
     """Return a query with every moment as seconds since 1970, as other nodes read them. Raises InvalidValue."""
     names = {parameter.name for parameter in known if parameter.values == "moment"}
     if not names or not query:
@@ -127,7 +127,7 @@ def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
             parameter.seconds(text)
 
 
-def refusal(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
+def unknown_parameter_error(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
     """Return the error for a parameter that a request which changes something does not know."""
     names = ", ".join(parameter.name for parameter in known)
     return InvalidValue(name, value, f"There is no such parameter. Valid parameters: {names or 'none'}.")

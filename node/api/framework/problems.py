@@ -17,16 +17,16 @@ from starlette.responses import Response
 from node.api.schema.documents import ProblemDocument
 from node.base import logs
 from node.base.errors import (
-    BadSeal,
     BadToken,
     Busy,
     CallerError,
+    Conflict,
+    DecryptionFailed,
     DiskFull,
     InvalidValue,
-    KeysNotSettled,
-    LedgerAway,
+    KeysNotInSync,
+    LedgerUnreachable,
     NotFound,
-    NotNow,
     NotPermitted,
     PeerRefused,
     PeerUnreachable,
@@ -36,20 +36,20 @@ from node.base.errors import (
     WouldWait,
     shorten,
 )
-from node.base.plain_text import without_tokens
+from node.base.plain_text import redact_tokens
 from node.containers.images.errors import FetchInterrupted, ImageError, ImageInUse
 from scheduler.model.errors import (
     ForeignJob,
-    ForOperators,
     InvalidSpec,
-    NotPossible,
+    OperationNotAllowed,
+    OperatorRequired,
     Overloaded,
     OwnerOverloaded,
     UnknownJob,
     UnknownSchedule,
     UnknownService,
 )
-from scheduler.model.job_warning import code_of
+from scheduler.model.job_warning import warning_code
 
 TYPE_PREFIX = "urn:fofoca:problem:"
 MEDIA_TYPE = "application/problem+json"
@@ -65,15 +65,15 @@ class MethodNotAllowed(Exception):
         self.allowed = allowed
 
 
-_KINDS: list[tuple[type[Exception], int, str, str]] = [
+_PROBLEM_TYPES: list[tuple[type[Exception], int, str, str]] = [
     (UnknownImage, 400, "unknown-image", "Image not found"),
     (InvalidValue, 400, "invalid-value", "Invalid value"),
     (InvalidSpec, 400, "invalid-value", "Invalid value"),
     (UserSuspended, 403, "not-permitted", "Permission denied"),
     (BadToken, 401, "bad-token", "Authentication required"),
-    (BadSeal, 401, "bad-seal", "Node authentication failed"),
+    (DecryptionFailed, 401, "bad-seal", "Node authentication failed"),
     (NotPermitted, 403, "not-permitted", "Permission denied"),
-    (ForOperators, 403, "not-permitted", "Not yours to do"),
+    (OperatorRequired, 403, "not-permitted", "Not yours to do"),
     (UnknownJob, 404, "unknown-job", "Job not found"),
     (UnknownService, 404, "unknown-service", "Service not found"),
     (UnknownSchedule, 404, "not-found", "Not found"),
@@ -81,14 +81,14 @@ _KINDS: list[tuple[type[Exception], int, str, str]] = [
     (MethodNotAllowed, 405, "method-not-allowed", "Method not allowed"),
     (trio.TooSlowError, 408, "too-slow", "Request timeout"),
     (WouldWait, 409, "would-wait", "Job would stay pending"),
-    (NotNow, 409, "not-possible", "Conflict with the current state"),
-    (NotPossible, 409, "not-possible", "Conflict with the current state"),
-    (KeysNotSettled, 409, "keys-not-settled", "Cluster keys differ between nodes"),
+    (Conflict, 409, "not-possible", "Conflict with the current state"),
+    (OperationNotAllowed, 409, "not-possible", "Conflict with the current state"),
+    (KeysNotInSync, 409, "keys-not-settled", "Cluster keys differ between nodes"),
     (TooLarge, 413, "too-large", "Request too large"),
     (PeerRefused, 502, "node-refused", "Request rejected by another node"),
     (PeerUnreachable, 503, "node-unreachable", "Node unreachable"),
     (Busy, 503, "busy", "Node overloaded"),
-    (LedgerAway, 503, "ledger-away", "Ledger unavailable"),
+    (LedgerUnreachable, 503, "ledger-away", "Ledger unavailable"),
     (DiskFull, 507, "disk-full", "Disk full"),
     (ImageInUse, 409, "image-in-use", "Image in use"),
     (FetchInterrupted, 503, "node-unreachable", "Node unreachable"),
@@ -102,7 +102,7 @@ _KINDS: list[tuple[type[Exception], int, str, str]] = [
 
 def problem(status: int, kind: str, title: str, detail: str, **members: Any) -> Response:
     document = ProblemDocument(type=TYPE_PREFIX + kind, title=title, status=status, detail=detail, **members)
-    return Response(without_tokens(msgspec.json.encode(document).decode()), status_code=status, media_type=MEDIA_TYPE)
+    return Response(redact_tokens(msgspec.json.encode(document).decode()), status_code=status, media_type=MEDIA_TYPE)
 
 
 def not_found(path: str) -> Response:
@@ -116,7 +116,7 @@ def from_error(error: Exception) -> Response:
     """Return the answer for an error. A bug of this node is logged whole; the client gets a reference to the log."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         error = DiskFull("This node's disk is full. Free some space, or use another node.")
-    for kind, status, name, title in _KINDS:
+    for kind, status, name, title in _PROBLEM_TYPES:
         if isinstance(error, kind):
             detail = _detail(error) or title
             response = problem(status, name, title, detail, **_members(error))
@@ -152,14 +152,14 @@ def _members(error: Exception) -> dict[str, Any]:
     if isinstance(error, PeerRefused | PeerUnreachable):
         return {"node": error.node}
     if isinstance(error, WouldWait):
-        return {"warnings": list(map(str, error.warnings)), "warning_codes": list(map(code_of, error.warnings))}
+        return {"warnings": list(map(str, error.warnings)), "warning_codes": list(map(warning_code, error.warnings))}
     return {}
 
 
 def _add_headers(error: Exception, response: Response) -> None:
     if isinstance(error, BadToken):
         response.headers["www-authenticate"] = 'Bearer realm="fofoca"'
-    elif isinstance(error, Busy | LedgerAway | Overloaded | PeerUnreachable):
+    elif isinstance(error, Busy | LedgerUnreachable | Overloaded | PeerUnreachable):
         response.headers["retry-after"] = "1"
     elif isinstance(error, MethodNotAllowed):
         response.headers["allow"] = ", ".join(error.allowed)

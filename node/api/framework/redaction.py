@@ -13,16 +13,16 @@ from typing import Any, TypeVar
 import msgspec
 
 from node.api.framework.request import RequestContext
-from scheduler.model.condition import OWN_NEED
+from scheduler.model.condition import NODE_PRESSURE
 from scheduler.model.errors import UnknownJob
 
-_TEXTS = ("reason", "why", "summary", "text")
-_PARTS = ("tasks", "listed", "previous", "last_failure", "reasons")
-_NAMED = re.compile(r"\b(for|past) job (\d+)")
+_TEXT_FIELDS = ("reason", "why", "summary", "text")
+_NESTED_FIELDS = ("tasks", "listed", "previous", "last_failure", "reasons")
+_JOB_REFERENCE = re.compile(r"\b(for|past) job (\d+)")
 _Document = TypeVar("_Document", bound=msgspec.Struct)
 
 
-def for_caller(context: RequestContext, document: _Document) -> _Document:
+def redact_for_caller(context: RequestContext, document: _Document) -> _Document:
     """Return a document whose reasons name only jobs that the caller may know of."""
     if context.principal.operator:
         return document
@@ -33,23 +33,23 @@ def for_caller(context: RequestContext, document: _Document) -> _Document:
         except UnknownJob:
             return False
 
-    seen: _Document = _seen(document, is_own)
-    return seen
+    redacted: _Document = _redact(document, is_own)
+    return redacted
 
 
-def _seen(part: Any, is_own: Callable[[int], bool]) -> Any:
+def _redact(part: Any, is_own: Callable[[int], bool]) -> Any:
     if isinstance(part, msgspec.Struct):
         changes = dict(_changes({name: getattr(part, name, None) for name in FIELDS}, is_own))
         return msgspec.structs.replace(part, **changes) if changes else part
     if isinstance(part, dict):
         return part | dict(_changes(part, is_own))
     if isinstance(part, list | tuple):
-        items = [_seen(each, is_own) for each in part]
+        items = [_redact(each, is_own) for each in part]
         return part if all(map(_is_same, items, part)) else type(part)(items)
     return part
 
 
-FIELDS = (*_TEXTS, *_PARTS, "frozen_for")
+FIELDS = (*_TEXT_FIELDS, *_NESTED_FIELDS, "frozen_for")
 
 
 def _is_same(new: object, old: object) -> bool:
@@ -59,12 +59,14 @@ def _is_same(new: object, old: object) -> bool:
 def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[tuple[str, Any]]:
     """Yield the fields that have to change, with their new values."""
     for name, value in fields.items():
-        if name == "frozen_for" and value not in (None, OWN_NEED) and not is_own(value):
+        if name == "frozen_for" and value not in (None, NODE_PRESSURE) and not is_own(value):
             yield name, None
-        elif name in _TEXTS and isinstance(value, str) and " job " in value:
+        elif name in _TEXT_FIELDS and isinstance(value, str) and " job " in value:
             yield (
                 name,
-                _NAMED.sub(lambda match: match[0] if is_own(int(match[2])) else f"{match[1]} another job", value),
+                _JOB_REFERENCE.sub(
+                    lambda match: match[0] if is_own(int(match[2])) else f"{match[1]} another job", value
+                ),
             )
-        elif name in _PARTS and value and (seen := _seen(value, is_own)) is not value:
-            yield name, seen
+        elif name in _NESTED_FIELDS and value and (redacted := _redact(value, is_own)) is not value:
+            yield name, redacted

@@ -17,7 +17,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotPermitted, TooLarge
 from node.base.security.tokens import Principal, check_user_name
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.text_encoding import BadText, check_json_depth, decode_text
 from scheduler.views import JobView
@@ -95,13 +95,13 @@ class RequestContext:
         """Return how long the caller wants to wait; more than the bound counts as the bound."""
         return min(self.seconds("wait_s") or 0.0, WAIT_S_MAX)
 
-    def owner_listed(self, *, sees_all: bool = False) -> str | None:
+    def owner_filter(self, *, sees_all: bool = False) -> str | None:
         """Return whose things a list is of, by the parameter `owner`: "" for everybody's, None where the caller may
         see none of them. Operators see all, and with `sees_all` this caller does."""
-        owner, me = self.text("owner"), self.principal
+        owner, principal = self.text("owner"), self.principal
         if owner:
             check_user_name(owner)
-        return owner if me.operator or sees_all else me.name if owner in ("", me.name) else None
+        return owner if principal.operator or sees_all else principal.name if owner in ("", principal.name) else None
 
     def owner_named(self) -> str:
         """Return the owner of the object in the path: the `owner` parameter, or by default the caller.
@@ -133,12 +133,12 @@ class RequestContext:
     def path(self, name: str) -> str:
         return str(self.request.path_params[name])
 
-    def tell(self, kind: NoticeKind, text: str) -> None:
+    def record_event(self, kind: NoticeKind, text: str) -> None:
         """Record an event about what the caller has changed."""
-        self.services.events.own.tell([Notice(kind, phrase(text), by=self.principal.name)])
+        self.services.events.local.emit([Notice(kind, format_notice_text(text), by=self.principal.name)])
 
 
-class SealedEndpoint(ABC):
+class EncryptedEndpoint(ABC):
     """The ASGI application of a POST without a token: its body is sealed, and the seal identifies the sender."""
 
     def __init__(self, services: Services) -> None:
@@ -147,20 +147,20 @@ class SealedEndpoint(ABC):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request. Every error leaves as a problem document."""
         try:
-            response = await self._posted(Request(scope, receive))
+            response = await self._dispatch(Request(scope, receive))
         except ClientDisconnect:
             return
         except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
             response = problems.from_error(error)
         await response(scope, receive, send)
 
-    async def _posted(self, request: Request) -> Response:
+    async def _dispatch(self, request: Request) -> Response:
         if request.method != "POST":
             raise problems.MethodNotAllowed(request.method[:20], ["POST"])
-        return await self._answer(request)
+        return await self._handle(request)
 
     @abstractmethod
-    async def _answer(self, request: Request) -> Response:
+    async def _handle(self, request: Request) -> Response:
         """Carry out what came."""
 
 
@@ -169,12 +169,12 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
     whole = request.scope.get(WHOLE_BODY)
     if isinstance(whole, bytes) and len(whole) <= bytes_max:
         return whole
-    _check_declared(request, bytes_max)
+    _check_content_length(request, bytes_max)
     body, more = bytearray(), True
     with trio.fail_after(timeout_s):
         while more:
-            piece, more = await _piece(request)
-            body += piece
+            chunk, more = await _receive_chunk(request)
+            body += chunk
             if len(body) > bytes_max:
                 raise TooLarge(f"The request body exceeds the limit of {bytes_max:,} bytes.")
     return bytes(body)
@@ -182,25 +182,25 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
 
 async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) -> AsyncIterator[bytes]:
     """Yield a request's body as it comes, without ever holding more than a piece of it."""
-    _check_declared(request, bytes_max)
+    _check_content_length(request, bytes_max)
     size, more = 0, True
     while more:
         with trio.fail_after(stall_timeout_s):
-            piece, more = await _piece(request)
-        size += len(piece)
+            chunk, more = await _receive_chunk(request)
+        size += len(chunk)
         if size > bytes_max:
             raise TooLarge(f"The request body exceeds the limit of {bytes_max:,} bytes.")
-        if piece:
-            yield piece
+        if chunk:
+            yield chunk
 
 
-def _check_declared(request: Request, bytes_max: int) -> None:
+def _check_content_length(request: Request, bytes_max: int) -> None:
     declared = request.headers.get("content-length", "0")[:20]
     if declared.isdigit() and int(declared) > bytes_max:
         raise TooLarge(f"The request body has {int(declared):,} bytes, which exceeds the limit of {bytes_max:,} bytes.")
 
 
-async def _piece(request: Request) -> tuple[bytes, bool]:
+async def _receive_chunk(request: Request) -> tuple[bytes, bool]:
     message = await request.receive()
     if message["type"] == "http.disconnect":
         raise ClientDisconnect

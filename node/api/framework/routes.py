@@ -34,11 +34,11 @@ MISSING = ("X-Fofoca-Missing",)
 PAGED = (*MISSING, "X-Next-After")
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
-Answering = Callable[[], Awaitable[Any]]
-Place = Callable[[RequestContext, Answering], Awaitable[Any]]
+LocalHandler = Callable[[], Awaitable[Any]]
+Dispatcher = Callable[[RequestContext, LocalHandler], Awaitable[Any]]
 
 
-class Answer(NamedTuple):
+class ResponseType(NamedTuple):
     """One possible answer to a request. `kind`: its type, several possible types, or a media type."""
 
     kind: Any
@@ -56,10 +56,10 @@ class Route:
 
     handler: Callable[..., Awaitable[Any]]
     parameters: tuple[Parameter, ...]
-    at: Place | None
+    at: Dispatcher | None
     status: int
-    answers: tuple[Answer, ...]
-    takes: Any
+    answers: tuple[ResponseType, ...]
+    body_type: Any
     headers: tuple[str, ...]
     operators: str
     admins: str
@@ -77,21 +77,21 @@ class Route:
     def optional(self) -> bool:
         return bool(self.handler.__defaults__)
 
-    async def answer(self, context: RequestContext) -> Response:
+    async def handle(self, context: RequestContext) -> Response:
         """Answer a request, here or where that has to be."""
-        answer = partial(self.handler, context)
+        handle_locally = partial(self.handler, context)
         # What another node may have to answer goes there with its body.
-        moves = self.at is not None and context.request.method not in READS
-        content = await context.body() if "body" in self.types or moves else b""
+        may_forward = self.at is not None and context.request.method not in READS
+        content = await context.body() if "body" in self.types or may_forward else b""
         if "body" in self.types and (content or not self.optional):
-            answer = partial(answer, decode(self._decode, content, self.types["body"]))
-        told = await (answer() if self.at is None else self.at(context, answer))
-        if not isinstance(told, Response):
-            told = Response(msgspec.json.encode(told), status_code=self.status, media_type="application/json")
-        told.headers.update(context.headers)
+            handle_locally = partial(handle_locally, decode(self._decode, content, self.types["body"]))
+        response = await (handle_locally() if self.at is None else self.at(context, handle_locally))
+        if not isinstance(response, Response):
+            response = Response(msgspec.json.encode(response), status_code=self.status, media_type="application/json")
+        response.headers.update(context.headers)
         if context.missing:
-            told.headers[MISSING_HEADER] = ",".join(sorted(set(context.missing)))
-        return told
+            response.headers[MISSING_HEADER] = ",".join(sorted(set(context.missing)))
+        return response
 
 
 ROUTES: dict[str, dict[str, Route]] = {}
@@ -101,10 +101,10 @@ ROUTES: dict[str, dict[str, Route]] = {}
 def route(
     request: str,
     *known: Parameter,
-    at: Place | None = None,
+    at: Dispatcher | None = None,
     status: int = 200,
-    answers: tuple[Answer, ...] = (),
-    takes: Any = None,
+    responses: tuple[ResponseType, ...] = (),
+    body_type: Any = None,
     headers: tuple[str, ...] = (),
     operators: str = "",
     admins: str = "",
@@ -115,7 +115,8 @@ def route(
 
     def declare(handler: Handler) -> Handler:
         ROUTES.setdefault(path, {})[method] = Route(
-            handler=handler, parameters=known, at=at, status=status, answers=answers, takes=takes, headers=headers,
+            handler=handler, parameters=known, at=at, status=status, answers=responses, body_type=body_type,
+                headers=headers,
             operators=operators, admins=admins, door=door,
         )  # fmt: skip
         return handler
@@ -149,34 +150,34 @@ class Resource:
             route = self._route(scope["method"])
             context = self._context(Request(scope, receive), route)
             # A request that changes something is never cancelled half-way.
-            with self._while_good(context.request) if scope["method"] in READS else nullcontext():
-                response = await self._answer(route, context)
+            with self._while_token_valid(context.request) if scope["method"] in READS else nullcontext():
+                response = await self._handle(route, context)
         except ClientDisconnect:
             return
         except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
             response = problems.from_error(error)
             await response(scope, receive, send)
             return
-        with suppress(BadToken), self._while_good(context.request):
+        with suppress(BadToken), self._while_token_valid(context.request):
             await response(scope, receive, send)
 
-    def _while_good(self, request: Request) -> AbstractContextManager[None]:
+    def _while_token_valid(self, request: Request) -> AbstractContextManager[None]:
         """Cancel a request that waits for news, or streams them, when its token is revoked."""
-        return self._services.authenticator.while_good(request.headers)
+        return self._services.authenticator.while_token_valid(request.headers)
 
-    async def _answer(self, route: Route, context: RequestContext) -> Response:
+    async def _handle(self, route: Route, context: RequestContext) -> Response:
         method, given = context.request.method, context.request.query_params
         unknown = parameters.unknown(given, route.parameters)
         if unknown and method not in READS:
-            raise parameters.refusal(unknown[0], given[unknown[0]], route.parameters)
+            raise parameters.unknown_parameter_error(unknown[0], given[unknown[0]], route.parameters)
         parameters.check(given.multi_items(), route.parameters)
         if parameters.OF_USER in route.parameters:
             context.owner_named()
-        response = await route.answer(context)
+        response = await route.handle(context)
         if unknown:
             response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown)
         if method == "GET" and response.status_code == 200 and not context.forwarded:
-            return await http_caching.spare(context.request, response)
+            return await http_caching.apply_etag_and_gzip(context.request, response)
         return response
 
     def _route(self, method: str) -> Route:
@@ -191,7 +192,7 @@ class Resource:
 
     def _context(self, request: Request, route: Route) -> RequestContext:
         query, known = request.scope["query_string"], route.parameters
-        request.scope["query_string"] = parameters.with_moments(query, known, time.time())
+        request.scope["query_string"] = parameters.with_unix_times(query, known, time.time())
         principal = request.scope.get(FORWARDED)
         forwarded = principal is not None
         if principal is None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import trio
 
 from node.api.framework.services import Services
-from node.base.errors import BadSeal, InvalidValue, NotFound, TooLarge
+from node.base.errors import DecryptionFailed, InvalidValue, NotFound, TooLarge
 from node.base.http.heads import Malformed
 from node.base.http.streams import BufferedStream
 from node.peers.connections import RPC_PATH, TICKET_HEADER
@@ -25,20 +25,20 @@ MEDIA_TYPE = "application/octet-stream"
 FIRST_LINE = f"POST {RPC_PATH} HTTP/1.1"
 
 
-class _Answer(NamedTuple):
+class _Response(NamedTuple):
     status: int
     media_type: str
     body: bytes
 
 
-async def carry_out(services: Services, fields: Mapping[str, str], body: Callable[[int], Awaitable[bytes]]) -> bytes:
+async def execute_call(services: Services, fields: Mapping[str, str], body: Callable[[int], Awaitable[bytes]]) -> bytes:
     """Carry out the call in a body. Without a good ticket in `fields` a large body is refused. Raises BadSeal."""
     services.authenticator.check_node(fields)
     bytes_max = services.peers.body_bytes_max(fields.get(TICKET_HEADER))
-    status, answer = await services.peers.handle(await body(bytes_max))
+    status, response = await services.peers.handle(await body(bytes_max))
     if status != 200:
-        raise BadSeal("The call could not be authenticated with the cluster key.")
-    return answer
+        raise DecryptionFailed("The call could not be authenticated with the cluster key.")
+    return response
 
 
 async def serve_calls(
@@ -48,24 +48,24 @@ async def serve_calls(
 
     The next head is read within `idle()`, which can cancel that.
     """
-    open_ = True
-    while open_:
+    keep_alive = True
+    while keep_alive:
         head = None
         with idle():
             head = await take_head(stream)
         if head is None:
             return
         try:
-            answer = _Answer(200, MEDIA_TYPE, await _answer_next(services, head, stream))
+            response = _Response(200, MEDIA_TYPE, await _serve_next(services, head, stream))
         except Malformed as error:
-            answer = _refusal(InvalidValue("request", head.line[:80], f"{error}"))
+            response = _error_response(InvalidValue("request", head.line[:80], f"{error}"))
         except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
-            answer = _refusal(error)
-        open_ = answer.status == 200
-        await stream.send(_head_of(answer, open_) + answer.body, services.bounds.stall_timeout_s)
+            response = _error_response(error)
+        keep_alive = response.status == 200
+        await stream.send(_head_of(response, keep_alive) + response.body, services.bounds.stall_timeout_s)
 
 
-async def _answer_next(services: Services, head: Head, stream: BufferedStream) -> bytes:
+async def _serve_next(services: Services, head: Head, stream: BufferedStream) -> bytes:
     if head.line != FIRST_LINE:
         raise NotFound("This connection is used for calls between nodes and accepts no other requests.")
 
@@ -75,20 +75,20 @@ async def _answer_next(services: Services, head: Head, stream: BufferedStream) -
         with trio.fail_after(services.bounds.stall_timeout_s):
             return await take_body(stream, head.length())
 
-    return await carry_out(services, head.fields, body)
+    return await execute_call(services, head.fields, body)
 
 
-def _refusal(error: Exception) -> _Answer:
+def _error_response(error: Exception) -> _Response:
     from node.api.framework import problems  # imports Starlette, which is needed only after an error
 
     response = problems.from_error(error)
-    return _Answer(response.status_code, str(response.media_type), bytes(response.body))
+    return _Response(response.status_code, str(response.media_type), bytes(response.body))
 
 
-def _head_of(answer: _Answer, goes_on: bool) -> bytes:
+def _head_of(response: _Response, keep_alive: bool) -> bytes:
     """Only a successful call keeps the connection open, because the rest of a refused request stays unread."""
-    connection = "keep-alive" if goes_on else "close"
+    connection = "keep-alive" if keep_alive else "close"
     return (
-        f"HTTP/1.1 {answer.status} {'OK' if goes_on else 'Refused'}\r\ncontent-type: {answer.media_type}\r\n"
-        f"content-length: {len(answer.body)}\r\nconnection: {connection}\r\n\r\n"
+        f"HTTP/1.1 {response.status} {'OK' if keep_alive else 'Refused'}\r\ncontent-type: {response.media_type}\r\n"
+        f"content-length: {len(response.body)}\r\nconnection: {connection}\r\n\r\n"
     ).encode("ascii")

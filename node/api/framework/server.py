@@ -23,7 +23,7 @@ from node.api.framework.http_server import HttpServer, Load
 from node.api.framework.rpc import FIRST_LINE
 from node.base import logs
 from node.base.host.accounts import Accounts
-from node.base.http.connections import Connections
+from node.base.http.connections import ServerConnections
 from node.base.http.streams import BufferedStream
 
 LOCAL_CONNECTIONS_MAX = 256
@@ -41,7 +41,7 @@ Calls = Callable[[BufferedStream, Callable[[], AbstractContextManager[object]]],
 log = logs.get("api")
 
 
-class Listening(msgspec.Struct, frozen=True, kw_only=True):
+class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Where to listen, and the bounds of a connection. `tls`: for users on the TCP port; None: plain HTTP."""
 
     host: str
@@ -56,7 +56,7 @@ class Listening(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def serve(
-    load: Load, calls: Calls, where: Listening, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
+    load: Load, calls: Calls, config: ListenConfig, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve until cancelled, and then let requests under way end for a moment; tells the bound TCP port.
 
@@ -64,19 +64,21 @@ async def serve(
 
     OSError if an address can't be bound.
     """
-    tcp = await _open_tcp(where.host, where.port)
-    local = [open_local_socket(where.socket_path)]
-    if where.users_socket is not None and not _is_served(where.users_socket):
-        local.append(open_local_socket(where.users_socket, for_all=True))
-    own = {path: path.stat().st_ino for path in (where.socket_path, where.users_socket)[: len(local)] if path}
-    server = _Server(load, calls, where)
-    slots = [trio.Semaphore(where.connections_max)] * len(tcp)  # one for all
+    tcp = await _open_tcp(config.host, config.port)
+    local = [open_local_socket(config.socket_path)]
+    if config.users_socket is not None and not _is_served(config.users_socket):
+        local.append(open_local_socket(config.users_socket, for_all=True))
+    socket_inodes = {
+        path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
+    }
+    server = _Server(load, calls, config)
+    slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # one for all
     slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
     try:
-        async with server.connections.taken(zip([*tcp, *local], slots, strict=True)):
+        async with server.connections.accept_from(zip([*tcp, *local], slots, strict=True)):
             task_status.started(tcp[0].socket.getsockname()[1])
     finally:
-        for path, inode in own.items():
+        for path, inode in socket_inodes.items():
             with suppress(FileNotFoundError):
                 if path.stat().st_ino == inode:  # else another agent has taken the place
                     path.unlink()
@@ -88,16 +90,16 @@ async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
     try:
         return await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
-        why = error.strerror or error
-        raise OSError(error.errno, f"The API cannot listen on {host}:{port}: {why}.") from None
+        reason = error.strerror or error
+        raise OSError(error.errno, f"The API cannot listen on {host}:{port}: {reason}.") from None
 
 
 def _is_served(path: Path) -> bool:
     """Whether another agent already listens on the users' socket: taking it over would cut off its users."""
-    with socket.socket(socket.AF_UNIX) as asking:
-        asking.settimeout(CONNECT_S)
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(CONNECT_S)
         try:
-            asking.connect(str(path))
+            probe.connect(str(path))
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         except TimeoutError:
@@ -126,12 +128,12 @@ def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListen
 
 
 class _Server:
-    def __init__(self, load: Load, calls: Calls, where: Listening) -> None:
-        self._tls = where.tls
-        self._accounts = where.accounts
-        self._http = HttpServer(load, where.stall_timeout_s)
+    def __init__(self, load: Load, calls: Calls, config: ListenConfig) -> None:
+        self._tls = config.tls
+        self._accounts = config.accounts
+        self._http = HttpServer(load, config.stall_timeout_s)
         self._calls = calls
-        self.connections = Connections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
+        self.connections = ServerConnections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
 
     async def _caller(self, connection: trio.socket.SocketType) -> dict[str, object]:
         """Return the account of a local caller, as the kernel tells it; nothing for a connection over the network."""
@@ -145,12 +147,12 @@ class _Server:
         idle = self.connections.while_idle
         try:
             with idle():
-                await stream.more()
+                await stream.receive_more()
             if stream.buffer.startswith(CALLS):
                 await self._calls(stream, idle)
-            elif stream.buffer and (wished := await self._wished(stream)) is not None:
+            elif stream.buffer and (http_stream := await self._negotiate_tls(stream)) is not None:
                 state = await self._caller(socket_stream.socket)
-                await self._http.serve(wished, _address(socket_stream.socket), state, idle)
+                await self._http.serve(http_stream, _address(socket_stream.socket), state, idle)
         except ImportError as error:
             log.error(
                 "cannot serve requests: the installed code has changed since the agent started, so restart the agent",
@@ -159,15 +161,15 @@ class _Server:
         except Exception as error:  # noqa: BLE001 (one client's nonsense must not end the others' connections)
             log.debug("connection failed", why=repr(error))
 
-    async def _wished(self, stream: BufferedStream) -> BufferedStream | None:
+    async def _negotiate_tls(self, stream: BufferedStream) -> BufferedStream | None:
         """Return the stream to speak over, with TLS if there is a certificate. None: a client without TLS was
         refused."""
-        if self._tls is None or stream.below.socket.family == socket.AF_UNIX:
+        if self._tls is None or stream.transport.socket.family == socket.AF_UNIX:
             return stream
         if not stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)]):
-            await stream.below.send_all(tls.PLAIN_REFUSED)
+            await stream.transport.send_all(tls.PLAIN_REFUSED)
             return None
-        return BufferedStream(stream.below, await tls.opened(self._tls, stream.below, bytes(stream.buffer)))
+        return BufferedStream(stream.transport, await tls.accept_tls(self._tls, stream.transport, bytes(stream.buffer)))
 
 
 def _address(connection: trio.socket.SocketType) -> tuple[str, int] | None:

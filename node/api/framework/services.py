@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from node.api.framework.auth import Authenticator
-from node.api.framework.job_list_cache import LastAnswers
+from node.api.framework.job_list_cache import JobListCache
 from node.base.errors import Busy
 from node.driver.timings import Measures
 from node.gateway.proxy.catalogue import Catalogue
 from node.peers.events.cluster import ClusterEvents
 from node.peers.joining.invitations import Invitations
 from node.peers.suspensions import Suspensions
-from node.peers.token_registry import TokenRegister
+from node.peers.token_registry import TokenRegistry
 from scheduler.model.job import JobSpec
 
 if TYPE_CHECKING:
@@ -32,20 +32,20 @@ if TYPE_CHECKING:
     from node.containers.allocations.task_logs.log_reading import LogReader
     from node.containers.images.exchange import ImageExchange
     from node.containers.images.registry.shared import SharedRegistries
-    from node.containers.volumes.user_volumes import OwnVolumes
+    from node.containers.volumes.user_volumes import UserVolumes
     from node.driver.home_service import HomeService
-    from node.driver.load_history import LoadWatch
+    from node.driver.load_history import LoadHistory
     from node.driver.recorded_homes import RecordedHomes
     from node.driver.service_control import ServiceControl
     from node.gateway.sites.directory import SiteDirectory
     from node.ledger.backups import LedgerBackups
-    from node.ledger.managed_etcd.high_availability import Protection
+    from node.ledger.managed_etcd.high_availability import HighAvailability
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bounds:
+class RequestLimits:
     """The limits for one caller, from the section [api] of the configuration."""
 
     body_bytes_max: int = 8 << 20
@@ -99,9 +99,9 @@ class Services:
     images: ImageExchange
     peers: Peers
     events: ClusterEvents
-    load: LoadWatch
+    load: LoadHistory
     registries: SharedRegistries
-    volumes: OwnVolumes
+    volumes: UserVolumes
     suspensions: Suspensions
     exec_sessions: ExecSessions
     sites: SiteDirectory
@@ -110,15 +110,15 @@ class Services:
     remove_member: Callable[[str], None]
     member_states: Callable[[], dict[str, str]]
     member_state: Callable[[str], str]
-    end_stand_in: Callable[[], None] | None = None
+    stop_failover: Callable[[], None] | None = None
     keys: KeyRotation | None = None
     invitations: Invitations | None = None
-    protection: Protection | None = None
+    protection: HighAvailability | None = None
     recorded: RecordedHomes | None = None
-    tokens: TokenRegister | None = None
+    tokens: TokenRegistry | None = None
     backups: Callable[[], LedgerBackups | None] = lambda: None
     applications: Catalogue = field(default_factory=Catalogue)
-    bounds: Bounds = Bounds()
+    bounds: RequestLimits = RequestLimits()
     address: str = ""
     host_network: bool = False
     homes_by_owner: bool = False
@@ -127,5 +127,5 @@ class Services:
     renamed: Callable[[str], str] = lambda name: name
     measures: Callable[[], Measures] = Measures
     long_polls: LongPolls = field(default_factory=LongPolls)
-    last_lists: LastAnswers = field(default_factory=LastAnswers)
-    node_texts: dict[str, tuple[object, bytes]] = field(default_factory=dict)
+    job_list_cache: JobListCache = field(default_factory=JobListCache)
+    encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)

@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from node.base.errors import InvalidConfig
-from scheduler.text_encoding import SAMPLE_BYTES, encoding_of
+from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding
 
 HANDSHAKE = b"\x16\x03"
 """How every TLS connection begins: a record of type handshake, version 3.x."""
@@ -33,7 +33,7 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
             content = Path(path).read_bytes()
         except OSError as error:
             raise InvalidConfig(field, path, f"The file cannot be read: {error.strerror}.") from None
-        if encoding_of(content[:SAMPLE_BYTES]) != "utf-8":
+        if detect_encoding(content[:SAMPLE_BYTES]) != "utf-8":
             raise InvalidConfig(field, path, "Use a PEM file in plain ASCII, without a byte order mark.")
         kind = "CERTIFICATE" if field == "api.tls_cert" else "PRIVATE KEY"
         if f"{kind}-----".encode() not in content:
@@ -43,9 +43,9 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise InvalidConfig("api.tls_key", key, f"The key does not match the certificate in {cert}.") from None
-        why = error.reason or str(error)
+        reason = error.reason or str(error)
         raise InvalidConfig(
-            "api.tls_cert", cert, f"The certificate cannot be loaded with api.tls_key ({key}): {why}."
+            "api.tls_cert", cert, f"The certificate cannot be loaded with api.tls_key ({key}): {reason}."
         ) from None
     return context
 
@@ -54,19 +54,19 @@ def _no_password() -> str:
     raise InvalidConfig("api.tls_key", "(not shown)", "Use a key without a passphrase.")
 
 
-class Begun(trio.abc.Stream):
+class PrefixedStream(trio.abc.Stream):
     """A stream whose first bytes have been read already."""
 
-    def __init__(self, stream: trio.SocketStream, begun: bytes) -> None:
+    def __init__(self, stream: trio.SocketStream, prefix: bytes) -> None:
         self._stream = stream
-        self._begun = begun
+        self._prefix = prefix
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        if not self._begun:
+        if not self._prefix:
             return await self._stream.receive_some(max_bytes)
-        taken = self._begun if max_bytes is None else self._begun[:max_bytes]
-        self._begun = self._begun[len(taken) :]
-        return taken
+        chunk = self._prefix if max_bytes is None else self._prefix[:max_bytes]
+        self._prefix = self._prefix[len(chunk) :]
+        return chunk
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self._stream.send_all(data)
@@ -78,9 +78,11 @@ class Begun(trio.abc.Stream):
         await self._stream.aclose()
 
 
-async def opened(context: ssl.SSLContext, stream: trio.SocketStream, begun: bytes) -> trio.SSLStream[Begun]:
+async def accept_tls(
+    context: ssl.SSLContext, stream: trio.SocketStream, prefix: bytes
+) -> trio.SSLStream[PrefixedStream]:
     """Shake hands; trio.BrokenResourceError, trio.TooSlowError."""
-    secure = trio.SSLStream(Begun(stream, begun), context, server_side=True, https_compatible=True)
+    secure = trio.SSLStream(PrefixedStream(stream, prefix), context, server_side=True, https_compatible=True)
     with trio.fail_after(HANDSHAKE_TIMEOUT_S):
         await secure.do_handshake()
     return secure

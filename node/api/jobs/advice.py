@@ -10,12 +10,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from node.api.framework.forward import from_all
+from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from scheduler.executor.learning import TaskNeed
 
-KNOWN_S_MIN = 3600.0
+OBSERVED_S_MIN = 3600.0
 HEADROOM = 1.2
 CPU_STEP_MILLI, MEMORY_STEP_BYTES = 50, 16 << 20
 
@@ -45,32 +45,36 @@ class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
 async def show(context: RequestContext) -> list[AdviceDocument]:
     """Say what running jobs ask for and need. Users get their own."""
     principal = context.principal
-    own = [
-        _of_task(each)
+    local_rows = [
+        _task_row(each)
         for each in context.services.jobs.machine.needs()
         if principal.operator or principal.name == each.allocation.owner
     ]
-    return own if context.forwarded else advised([*own, *await from_all(context, AdviceDocument)])
+    return (
+        local_rows
+        if context.forwarded
+        else merge_and_advise([*local_rows, *await collect_from_all(context, AdviceDocument)])
+    )
 
 
-def advised(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
+def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
     """Join the tasks of each job, and say what it should ask for."""
     jobs: dict[int, AdviceDocument] = {}
     for row in rows:
-        known = jobs.get(row.job)
-        if known is not None:
+        previous = jobs.get(row.job)
+        if previous is not None:
             row = msgspec.structs.replace(
                 row,
-                tasks=known.tasks + row.tasks,
-                known_s=max(known.known_s, row.known_s),
-                needs_cpu_milli=max(known.needs_cpu_milli, row.needs_cpu_milli),
-                needs_memory_bytes=max(known.needs_memory_bytes, row.needs_memory_bytes),
+                tasks=previous.tasks + row.tasks,
+                known_s=max(previous.known_s, row.known_s),
+                needs_cpu_milli=max(previous.needs_cpu_milli, row.needs_cpu_milli),
+                needs_memory_bytes=max(previous.needs_memory_bytes, row.needs_memory_bytes),
             )
         jobs[row.job] = row
     return [_with_advice(jobs[job]) for job in sorted(jobs)]
 
 
-def _of_task(need: TaskNeed) -> AdviceDocument:
+def _task_row(need: TaskNeed) -> AdviceDocument:
     allocation, spec = need.allocation, need.allocation.spec
     return AdviceDocument(
         job=allocation.id.job,
@@ -88,7 +92,7 @@ def _of_task(need: TaskNeed) -> AdviceDocument:
 
 
 def _with_advice(row: AdviceDocument) -> AdviceDocument:
-    if row.known_s < KNOWN_S_MIN:
+    if row.known_s < OBSERVED_S_MIN:
         return row
     cpu = _rounded_up(row.needs_cpu_milli * HEADROOM, CPU_STEP_MILLI)
     memory = _rounded_up(row.needs_memory_bytes * HEADROOM, MEMORY_STEP_BYTES)

@@ -15,15 +15,20 @@ from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import Volume
 
 
-def is_own(folder: str, user: str) -> bool:
+def is_users_directory(path: str, user: str) -> bool:
     """Whether a path names this user's folder, or something in it."""
-    return user in folder.split("/")
+    return user in path.split("/")
 
 
-def require_own_homes(services: Services, user: str, spec: JobSpec, granted: Collection[Volume] = ()) -> None:
+def check_home_directories(services: Services, user: str, spec: JobSpec, granted: Collection[Volume] = ()) -> None:
     """Raise InvalidValue if a user's job would see others' homes; `granted`: volumes that it had before."""
     for each in spec.files.volumes:
-        if each.name == HOMES and not is_own(each.folder, user) and each not in granted and _are_shared(services):
+        if (
+            each.name == HOMES
+            and not is_users_directory(each.folder, user)
+            and each not in granted
+            and _are_shared(services)
+        ):
             expected = f"Use one of your own directories, such as {user} or pool/{user}/home."
             raise InvalidValue("files.volumes.folder", each.folder, expected)
 

@@ -18,16 +18,16 @@ import trio
 from starlette.responses import Response
 
 from node.api.framework import node_documents
-from node.api.framework.forward import from_records, home_named, to_all
+from node.api.framework.forward import fan_out, from_records, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.node_documents import REACHABLE_STATES
 from node.api.framework.parameters import OWNER, YES, Parameter
-from node.api.framework.redaction import for_caller
+from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import PAGED, Answer, route
+from node.api.framework.routes import PAGED, ResponseType, route
 from node.api.schema import render
 from node.api.schema.documents import AskedDocument, JobSummaryDocument
-from node.base.errors import HomeAway, InvalidValue, PeerUnreachable
+from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.job import State
 from scheduler.model.spec.queueing import UNIX_MAX_S
@@ -39,7 +39,7 @@ NEXT_HEADER = "x-next-after"
 UNFINISHED_STATES = ("pending", "running")
 LIMIT_MAX = 100_000
 IDS_MAX = 1_000
-WRITTEN_AT_ONCE = 2_000
+ENCODE_BATCH_SIZE = 2_000
 
 _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
 
@@ -72,56 +72,56 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
         "string",
         "instead list the jobs of these home nodes that have tasks on this node, from this node's data",
     ),
-    answers=(Answer(list[JobSummaryDocument]),),
+    responses=(ResponseType(list[JobSummaryDocument]),),
     headers=PAGED,
 )
 async def list_jobs(context: RequestContext) -> Response:
     """List the jobs of all homes that answer in time. The others are named in a header."""
-    owner = context.owner_listed()
-    wanted = _filter(context, owner or None)
+    owner = context.owner_filter()
+    job_filter = _filter(context, owner or None)
     if owner is None:
         return await _response([])
     services = context.services
-    own_view = partial(for_caller, context)
+    redact = partial(redact_for_caller, context)
     if homes := context.text("held"):
-        held = services.jobs.machine.held_jobs(homes.split(","), wanted)
-        return await _response([own_view(render.summary(job)) for job in held])
-    own = await own_jobs(services.jobs.machine, wanted, own_view)
+        held = services.jobs.machine.held_jobs(homes.split(","), job_filter)
+        return await _response([redact(render.summary(job)) for job in held])
+    summaries = await local_jobs(services.jobs.machine, job_filter, redact)
     if context.forwarded:
-        return await _response(own)
+        return await _response(summaries)
     states = node_documents.states(services)
-    asked = {home_named(services, each) for each in wanted.ids} - {""} if wanted.ids else set(states)
-    others = {name: states.get(name, "") for name in asked if name != services.node}
-    answers, missing = await to_all(context, [name for name, state in others.items() if state in REACHABLE_STATES])
-    away = [name for name, state in others.items() if state not in REACHABLE_STATES]
-    answers |= await from_records(context, away)
-    lists, away = (
-        {name: answer.body for name, answer in answers.items()},
-        [each for each in away if each not in answers],
+    target_homes = {issuing_home(services, each) for each in job_filter.ids} - {""} if job_filter.ids else set(states)
+    others = {name: states.get(name, "") for name in target_homes if name != services.node}
+    responses, missing = await fan_out(context, [name for name, state in others.items() if state in REACHABLE_STATES])
+    unreachable = [name for name, state in others.items() if state not in REACHABLE_STATES]
+    responses |= await from_records(context, unreachable)
+    lists, unreachable = (
+        {name: reply.body for name, reply in responses.items()},
+        [each for each in unreachable if each not in responses],
     )
-    silent = [*missing, *away]
+    unresponsive = [*missing, *unreachable]
     if context.text("whole") == "1":
-        known, silent = await _known_elsewhere(context, wanted, lists, missing, away)
+        known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
         lists |= known
     for body in lists.values():
-        own += (job for job in _decode_summaries(body) if _is_wanted(job, wanted))
-    jobs = sorted(own, key=_place, reverse=wanted.newest_first)
-    response = await _response(jobs[: wanted.limit])
-    if wanted.limit is not None and len(jobs) >= wanted.limit:
-        context.headers[NEXT_HEADER] = "{!r}:{}".format(*_place(jobs[wanted.limit - 1]))
-    context.missing += silent
+        summaries += (job for job in _decode_summaries(body) if _matches(job, job_filter))
+    jobs = sorted(summaries, key=_sort_key, reverse=job_filter.newest_first)
+    response = await _response(jobs[: job_filter.limit])
+    if job_filter.limit is not None and len(jobs) >= job_filter.limit:
+        context.headers[NEXT_HEADER] = "{!r}:{}".format(*_sort_key(jobs[job_filter.limit - 1]))
+    context.missing += unresponsive
     return response
 
 
-async def own_jobs(
+async def local_jobs(
     machine: Scheduler,
-    wanted: JobFilter,
-    seen: Callable[[JobSummaryDocument], JobSummaryDocument] = lambda document: document,
+    job_filter: JobFilter,
+    transform: Callable[[JobSummaryDocument], JobSummaryDocument] = lambda document: document,
 ) -> list[JobSummaryDocument]:
     """Return the jobs of this home, each as `seen` returns it. Other tasks of the agent get their turn in between."""
     summaries: list[JobSummaryDocument] = []
-    for part in machine.jobs_by_parts(wanted):
-        summaries += (seen(render.summary(job)) for job in part)
+    for part in machine.jobs_in_batches(job_filter):
+        summaries += (transform(render.summary(job)) for job in part)
         await trio.lowlevel.checkpoint()
     return summaries
 
@@ -129,18 +129,18 @@ async def own_jobs(
 async def _response(jobs: Sequence[JobSummaryDocument]) -> Response:
     """Write a list of any length, in parts so that the agent's other tasks get their turn."""
     parts: list[bytes] = []
-    for first in range(0, len(jobs), WRITTEN_AT_ONCE):
-        parts.append(msgspec.json.encode(jobs[first : first + WRITTEN_AT_ONCE])[1:-1])
+    for first in range(0, len(jobs), ENCODE_BATCH_SIZE):
+        parts.append(msgspec.json.encode(jobs[first : first + ENCODE_BATCH_SIZE])[1:-1])
         await trio.lowlevel.checkpoint()
     return Response(b"[" + b",".join(parts) + b"]", media_type="application/json")
 
 
-async def _known_elsewhere(
+async def _fallback_lists(
     context: RequestContext,
-    wanted: JobFilter,
+    job_filter: JobFilter,
     lists: Mapping[str, bytes],
     missing: Sequence[str],
-    away: Sequence[str],
+    unreachable: Sequence[str],
 ) -> tuple[dict[str, bytes], list[str]]:
     """Return what is known of the jobs of homes that don't answer, and these homes where they may have more jobs.
 
@@ -148,61 +148,63 @@ async def _known_elsewhere(
     tasks say. Raises HomeAway for a job that was
     asked for and may exist, PeerUnreachable when a home that should be there is silent.
     """
-    if wanted.limit is not None or wanted.after is not None:
+    if job_filter.limit is not None or job_filter.after is not None:
         raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
-    asker = "" if context.principal.operator else context.principal.name
-    question = msgspec.structs.replace(wanted, since_unix_s=0.0, active_since_unix_s=0.0)
-    known = context.services.last_lists
+    user = "" if context.principal.operator else context.principal.name
+    cache_key = msgspec.structs.replace(job_filter, since_unix_s=0.0, active_since_unix_s=0.0)
+    known = context.services.job_list_cache
     for name, body in lists.items():
-        known.keep(name, question, body, asker)
-    told = {name: known.recall(name, question, asker) for name in (*missing, *away)}
-    bodies = {name: body for name, body in told.items() if body is not None}
-    if unknown := [name for name, body in told.items() if body is None]:
-        seen = await held_elsewhere(context, unknown, wanted)
-        _check_known(context, wanted, unknown, missing, seen)
+        known.store(name, cache_key, body, user)
+    cached = {name: known.lookup(name, cache_key, user) for name in (*missing, *unreachable)}
+    bodies = {name: body for name, body in cached.items() if body is not None}
+    if unknown := [name for name, body in cached.items() if body is None]:
+        seen = await jobs_from_executors(context, unknown, job_filter)
+        _check_complete(context, job_filter, unknown, missing, seen)
         bodies[""] = msgspec.json.encode(seen)
-    return bodies, [] if wanted.ids else list(told)
+    return bodies, [] if job_filter.ids else list(cached)
 
 
-def _check_known(
+def _check_complete(
     context: RequestContext,
-    wanted: JobFilter,
+    job_filter: JobFilter,
     unknown: Sequence[str],
     missing: Sequence[str],
     seen: Sequence[JobSummaryDocument],
 ) -> None:
     """Raise unless `seen` has every job that these homes may have."""
-    if not wanted.ids:
-        if silent := [name for name in unknown if name in missing]:
-            raise PeerUnreachable(silent[0], "it did not list its jobs in time")
+    if not job_filter.ids:
+        if unresponsive := [name for name in unknown if name in missing]:
+            raise PeerUnreachable(unresponsive[0], "it did not list its jobs in time")
         return
-    told = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
-    for id_ in sorted(wanted.ids - told):
-        if (home := home_named(context.services, id_)) in unknown:
-            raise HomeAway(home, id_, "it is not responding")
+    seen_ids = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
+    for id_ in sorted(job_filter.ids - seen_ids):
+        if (home := issuing_home(context.services, id_)) in unknown:
+            raise HomeUnreachable(home, id_, "it is not responding")
 
 
-async def held_elsewhere(
-    context: RequestContext, homes: Sequence[str], wanted: JobFilter
+async def jobs_from_executors(
+    context: RequestContext, homes: Sequence[str], job_filter: JobFilter
 ) -> Sequence[JobSummaryDocument]:
     """Return the jobs of homes that don't answer, each once, as told by the nodes that run their tasks."""
     services = context.services
-    others, _ = node_documents.others(services)
-    query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, wanted.ids))}
-    query |= {"owner": wanted.owner or "", "name": wanted.name or "", "service": wanted.service or ""}
-    answers, _ = await to_all(context, others, get=f"{PREFIX}jobs?{urlencode({k: v for k, v in query.items() if v})}")
+    others, _ = node_documents.other_nodes(services)
+    query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, job_filter.ids))}
+    query |= {"owner": job_filter.owner or "", "name": job_filter.name or "", "service": job_filter.service or ""}
+    responses, _ = await fan_out(
+        context, others, get=f"{PREFIX}jobs?{urlencode({k: v for k, v in query.items() if v})}"
+    )
     here = services.jobs.machine.held_jobs(
-        homes, msgspec.structs.replace(wanted, states=frozenset(), tasks=ShownTasks.ALL)
+        homes, msgspec.structs.replace(job_filter, states=frozenset(), tasks=ShownTasks.ALL)
     )
     jobs: dict[int, JobSummaryDocument] = {}
-    own = (for_caller(context, render.summary(job)) for job in here)
-    for job in chain(own, *(_decode_summaries(each.body) for each in answers.values())):
+    local_summaries = (redact_for_caller(context, render.summary(job)) for job in here)
+    for job in chain(local_summaries, *(_decode_summaries(each.body) for each in responses.values())):
         if job.home in homes:  # nodes of earlier releases send their own jobs
-            jobs[job.id] = _joined(jobs[job.id], job) if job.id in jobs else job
+            jobs[job.id] = _merge_views(jobs[job.id], job) if job.id in jobs else job
     return list(jobs.values())
 
 
-def _joined(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDocument:
+def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDocument:
     """Join what two nodes say about the same job."""
     listed = tuple(sorted((*one.listed, *other.listed), key=lambda task: (task.index, task.attempt)))
     starts = [each.started_unix_s for each in (one, other) if each.started_unix_s]
@@ -217,7 +219,7 @@ def _joined(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDoc
     )
 
 
-async def asked_of(context: RequestContext, homes: Mapping[int, str]) -> dict[int, AskedDocument]:
+async def fetch_requests(context: RequestContext, homes: Mapping[int, str]) -> dict[int, AskedDocument]:
     """Return what the first of these jobs were submitted with; `homes` maps each job to its home.
 
     Jobs whose home does not answer are left out. The caller must be allowed to see all of them.
@@ -227,28 +229,30 @@ async def asked_of(context: RequestContext, homes: Mapping[int, str]) -> dict[in
         [render.summary(job) for job in services.jobs.machine.jobs(JobFilter(ids=frozenset(ids)))] if ids else []
     )
     others = sorted({homes[job_id] for job_id in ids} - {services.node})
-    answers, _ = await to_all(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
-    for answer in answers.values():
-        summaries += _decode_summaries(answer.body)
+    responses, _ = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
+    for reply in responses.values():
+        summaries += _decode_summaries(reply.body)
     return {job.id: job.asked for job in summaries}
 
 
-def _place(job: JobSummaryDocument) -> tuple[float, int]:
+def _sort_key(job: JobSummaryDocument) -> tuple[float, int]:
     return job.submitted_unix_s, job.id
 
 
-def _is_wanted(job: JobSummaryDocument, wanted: JobFilter) -> bool:
+def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
     """Whether a job of another home matches the filter: nodes of the first release send all their jobs."""
-    if wanted.after is not None and not (
-        _place(job) < wanted.after if wanted.newest_first else _place(job) > wanted.after
+    if job_filter.after is not None and not (
+        _sort_key(job) < job_filter.after if job_filter.newest_first else _sort_key(job) > job_filter.after
     ):
         return False
     return (
-        wanted.name in (None, job.name)
-        and (not wanted.states or job.state in wanted.states)
-        and (not wanted.ids or job.id in wanted.ids or job.asked.elements_have_ids)  # its home knows whose they are
-        and job.submitted_unix_s >= wanted.since_unix_s
-        and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < wanted.active_since_unix_s)
+        job_filter.name in (None, job.name)
+        and (not job_filter.states or job.state in job_filter.states)
+        and (
+            not job_filter.ids or job.id in job_filter.ids or job.asked.elements_have_ids
+        )  # its home knows whose they are
+        and job.submitted_unix_s >= job_filter.since_unix_s
+        and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s)
     )
 
 

@@ -13,13 +13,13 @@ from starlette.responses import Response
 
 from node.api.framework.forward import at_home
 from node.api.framework.parameters import STRICT, TASKS, WAIT, YES, Parameter
-from node.api.framework.redaction import for_caller
+from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answer, call, route
+from node.api.framework.routes import ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.jobs import queue
-from node.api.jobs.held_tasks import at_home_or_seen
-from node.api.jobs.home_directories import require_own_homes
+from node.api.jobs.held_tasks import at_home_with_task_details
+from node.api.jobs.home_directories import check_home_directories
 from node.api.jobs.job_list import read_states
 from node.api.jobs.plain_processes import ignored_image, image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, warnings_of
@@ -38,10 +38,10 @@ from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import CancelJob, Event, HoldJob, ReleaseJob, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
-from scheduler.model.job_warning import JobWarning, code_of
+from scheduler.model.job_warning import JobWarning, warning_code
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
-from scheduler.settings.privilege import as_users_may
+from scheduler.settings.privilege import clamp_priority
 
 TASKS_SHOWN_MAX = 10_000
 KEY_LENGTH_MAX = 200
@@ -53,15 +53,17 @@ TASKS_EXPLAINED_MAX = 100
     Parameter("test_only", YES, "report where and when the job would start, without submitting it"),
     Parameter("attached", YES, "a client reads all output, and the tasks block until it does"),
     STRICT,
-    answers=(Answer((SubmittedDocument, SubmittedListDocument), 201), Answer(ForecastDocument)),
-    takes=(JobBody, list[JobBody]),
+    responses=(ResponseType((SubmittedDocument, SubmittedListDocument), 201), ResponseType(ForecastDocument)),
+    body_type=(JobBody, list[JobBody]),
     status=201,
 )
 async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDocument | Response:
     """Submit one job or a list of them. All of a list are taken, or none."""
     read = read_submission(await context.body())
-    work = completed(context, read) if isinstance(read, JobSpec) else [completed(context, each) for each in read]
-    work, not_taken = permitted(context, work)
+    work = (
+        complete_spec(context, read) if isinstance(read, JobSpec) else [complete_spec(context, each) for each in read]
+    )
+    work, permission_warnings = apply_permissions(context, work)
     services, owner, key = context.services, context.principal.name, idempotency_key(context)
     if context.flag("attached"):
         if not isinstance(work, JobSpec):
@@ -72,19 +74,19 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
             await warnings_of(context, work)
         return await queue.forecast(context, work)
     ignored = image_warnings(services, [work] if isinstance(work, JobSpec) else work)[:WARNINGS_MAX]
-    warnings = [*await warnings_of(context, work), *not_taken, *ignored]
-    told = {"warnings": list(map(str, warnings)), "warning_codes": list(map(code_of, warnings))}
+    warnings = [*await warnings_of(context, work), *permission_warnings, *ignored]
+    warning_fields = {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))}
     try:
         if isinstance(work, JobSpec):
             job_id = await services.jobs.submit(owner, work, key)
-            return SubmittedDocument(id=job_id, home=services.node, **told)
+            return SubmittedDocument(id=job_id, home=services.node, **warning_fields)
         ids = await services.jobs.submit_all(owner, work, key)
-        return SubmittedListDocument(ids=ids, home=services.node, **told)
+        return SubmittedListDocument(ids=ids, home=services.node, **warning_fields)
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
 
 
-def permitted(
+def apply_permissions(
     context: RequestContext, work: JobSpec | list[JobSpec]
 ) -> tuple[JobSpec | list[JobSpec], list[JobWarning]]:
     """Return jobs as their caller may have them, and warnings about what was left out, each only once; InvalidValue."""
@@ -98,28 +100,28 @@ def permitted(
     if context.principal.operator:
         return work, list(warnings)
     for each in jobs:
-        require_own_homes(context.services, context.principal.name, each)
-    taken = [as_users_may(each) for each in jobs]
-    warnings |= dict.fromkeys(each for _, own in taken for each in own)
-    specs = [spec for spec, _ in taken]
+        check_home_directories(context.services, context.principal.name, each)
+    restricted = [clamp_priority(each) for each in jobs]
+    warnings |= dict.fromkeys(each for _, job_warnings in restricted for each in job_warnings)
+    specs = [spec for spec, _ in restricted]
     return specs[0] if isinstance(work, JobSpec) else specs, list(warnings)[:WARNINGS_MAX]
 
 
-def completed(context: RequestContext, spec: JobSpec) -> JobSpec:
+def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
     """Return the spec with the host user that it runs as, if any (never root), and with its network chosen.
 
     A job that names no network uses the host's if it may. Raises InvalidValue if this node may not notify the address
     that the job names.
     """
     account = context.principal.account
-    asked = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
-    if asked and account is not None and account.uid != 0:
+    needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
+    if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
     context.services.check_notify(spec, account is not None or context.principal.operator)
     if spec.network != AUTO_NETWORK:
         return spec
-    own = context.services.host_network and spec.user is not None and spec.networking == Networking()
-    return replace(spec, network=HOST_NETWORK if own else BRIDGE)
+    use_host_network = context.services.host_network and spec.user is not None and spec.networking == Networking()
+    return replace(spec, network=HOST_NETWORK if use_host_network else BRIDGE)
 
 
 def idempotency_key(context: RequestContext) -> str:
@@ -137,7 +139,7 @@ def idempotency_key(context: RequestContext) -> str:
     Parameter("state", "string", "only tasks in these states, such as `failed,lost`"),
     Parameter("first", "integer", "number of tasks to skip", MAX_TASKS_PER_JOB),
     Parameter.up_to("count", "maximum number of tasks", TASKS_SHOWN_MAX, low=0),
-    at=at_home_or_seen,
+    at=at_home_with_task_details,
 )
 async def show(context: RequestContext) -> JobDocument:
     """Show a job with its tasks, or with some. With wait_s the answer comes once it is final or the time is over."""
@@ -149,25 +151,27 @@ async def show(context: RequestContext) -> JobDocument:
             await jobs.wait(job_id, wait_s)
     view = jobs.machine.job(job_id, first, count, context.tasks, states)
     warnings = ignored_image(context.services, view.spec, (task.node for task in view.tasks))
-    return for_caller(context, render.job(view, warnings))
+    return redact_for_caller(context, render.job(view, warnings))
 
 
 @route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)
 async def cancel(context: RequestContext) -> JobStateDocument:
     """End what runs and what waits of a job, or of some of its tasks."""
-    return await _steer(context, CancelJob(context.job.id, time.time(), context.tasks, context.principal.name))
+    return await _apply_event(context, CancelJob(context.job.id, time.time(), context.tasks, context.principal.name))
 
 
 @route("POST /v1/jobs/{id}/hold", TASKS, at=at_home, status=202)
 async def hold(context: RequestContext) -> JobStateDocument:
     """Start nothing more of a job."""
-    return await _steer(context, HoldJob(context.job.id, _as_operator(context), context.tasks, context.principal.name))
+    return await _apply_event(
+        context, HoldJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
+    )
 
 
 @route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)
 async def release(context: RequestContext) -> JobStateDocument:
     """Undo a hold. An operator's is for operators to undo."""
-    return await _steer(
+    return await _apply_event(
         context, ReleaseJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
     )
 
@@ -175,29 +179,29 @@ async def release(context: RequestContext) -> JobStateDocument:
 @route("POST /v1/jobs/{id}/requeue", TASKS, at=at_home, status=202)
 async def requeue(context: RequestContext) -> JobStateDocument:
     """Stop what runs of a job, and line it up again."""
-    return await _steer(context, RequeueJob(context.job.id, context.tasks, context.principal.name))
+    return await _apply_event(context, RequeueJob(context.job.id, context.tasks, context.principal.name))
 
 
 def _as_operator(context: RequestContext) -> bool:
     return context.principal.operator and context.job.owner != context.principal.name
 
 
-async def _steer(context: RequestContext, order: Event) -> JobStateDocument:
-    await context.services.jobs.ask(order)
+async def _apply_event(context: RequestContext, event: Event) -> JobStateDocument:
+    await context.services.jobs.request(event)
     return JobStateDocument(context.job.id, context.services.jobs.machine.job(context.job.id, 0, 0).state)
 
 
-@route("GET /v1/jobs/{id}/explain", TASKS, at=at_home_or_seen)
+@route("GET /v1/jobs/{id}/explain", TASKS, at=at_home_with_task_details)
 async def explain(context: RequestContext) -> ExplanationDocument:
     """Say why a job waits, or where it runs and why there; or that of some of its tasks."""
     jobs, job_id = context.services.jobs, context.job.id
     document = render.explanation(jobs.explain(job_id))
     if context.tasks:
         document = render.explained_tasks(document, jobs.machine.job(job_id, 0, TASKS_EXPLAINED_MAX, context.tasks))
-    return for_caller(context, document)
+    return redact_for_caller(context, document)
 
 
-@route("GET /v1/jobs/{id}/script", at=at_home, answers=(Answer("text/plain"),))
+@route("GET /v1/jobs/{id}/script", at=at_home, responses=(ResponseType("text/plain"),))
 async def script(context: RequestContext) -> Response:
     """Return a job's batch script as it was submitted."""
     text = context.services.jobs.machine.script(context.job.id)

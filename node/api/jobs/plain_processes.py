@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 from node.api.framework.services import Services
 from node.base.config.sections import split_address
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.spec.user import HOST_IMAGE
-from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME, STAND_IN
+from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME
 
 NAMED_MAX = 5
 
@@ -31,14 +31,14 @@ def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> li
     plain = sorted(name for name in set(nodes) if has_no_containers(services, name)) if _has_image(spec) else []
     if not plain:
         return []
-    return [str(_ignored(spec, f"{first_of(plain, NAMED_MAX)} {'has' if len(plain) == 1 else 'have'}"))]
+    return [str(_ignored(spec, f"{abbreviate_list(plain, NAMED_MAX)} {'has' if len(plain) == 1 else 'have'}"))]
 
 
 def has_no_containers(services: Services, name: str) -> bool:
     """Whether a node runs plain processes. A stand-in's report says nothing of the host that it stands in for."""
     node = services.jobs.machine.node_status(name)
     labels = dict(node.report.labels) if node is not None and node.report is not None else {}
-    return labels.get(RUNTIME) == PLAIN_PROCESSES and STAND_IN not in labels
+    return labels.get(RUNTIME) == PLAIN_PROCESSES and FAILOVER_LABEL not in labels
 
 
 def host_addresses(services: Services, name: str) -> list[str]:

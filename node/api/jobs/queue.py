@@ -11,49 +11,51 @@ from starlette.responses import Response
 from node.api.framework.forward import at_leader
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answer, route
-from node.api.jobs.job_list import asked_of
+from node.api.framework.routes import ResponseType, route
+from node.api.jobs.job_list import fetch_requests
 from node.api.schema import render
 from node.api.schema.documents import ForecastDocument, QueueDocument, WaitingDocument
 from node.api.schema.job_schema import body_field
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from scheduler.views import WaitingView
 
-SHOWN, SHOWN_MAX = 1_000, 10_000
+DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
 
 
 @route(
     "GET /v1/queue",
-    Parameter("count", "integer", "maximum number of jobs", SHOWN_MAX, 0, SHOWN),
+    Parameter("count", "integer", "maximum number of jobs", SHOWN_MAX, 0, DEFAULT_COUNT),
     Parameter("asked", YES, "include each job's submitted specification"),
-    answers=(Answer(QueueDocument),),
+    responses=(ResponseType(QueueDocument),),
 )
 async def show(context: RequestContext) -> Any:
     """Show the queue, or the caller's jobs in it, from whichever node leads."""
     count = context.integer("count")
 
-    async def answer() -> QueueDocument:
+    async def handle_locally() -> QueueDocument:
         principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
         shown = [_row(each) for each in machine.waiting(now, None if principal.operator else principal.name, count)]
         waiting = machine.queue_length(now).known
         return QueueDocument(leader=context.services.node, waiting=waiting, jobs=shown)
 
-    told = await at_leader(context, answer)
-    if context.forwarded or not context.flag("asked") or (isinstance(told, Response) and told.status_code != 200):
-        return told
-    queue = msgspec.json.decode(told.body if isinstance(told, Response) else msgspec.json.encode(told))
+    result = await at_leader(context, handle_locally)
+    if context.forwarded or not context.flag("asked") or (isinstance(result, Response) and result.status_code != 200):
+        return result
+    queue = msgspec.json.decode(result.body if isinstance(result, Response) else msgspec.json.encode(result))
     # The leader does not know what the jobs asked for, and their homes do.
-    asked = await asked_of(context, {row["job"]: row["home"] for row in queue["jobs"]})
-    return {**queue, "jobs": [{**row, "asked": asked.get(row["job"])} for row in queue["jobs"]]}
+    requests = await fetch_requests(context, {row["job"]: row["home"] for row in queue["jobs"]})
+    return {**queue, "jobs": [{**row, "asked": requests.get(row["job"])} for row in queue["jobs"]]}
 
 
 def _row(each: WaitingView) -> WaitingDocument:
     position = each.position + 1 if each.position >= 0 else None
     start_in_s = None if each.start_in_s is None else round(each.start_in_s, 3)
-    return shown(WaitingDocument, each, position=position, waiting_s=round(each.waiting_s, 3), start_in_s=start_in_s)
+    return to_document(
+        WaitingDocument, each, position=position, waiting_s=round(each.waiting_s, 3), start_in_s=start_in_s
+    )
 
 
 async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Response:
@@ -64,5 +66,7 @@ async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Re
         estimate = await context.services.jobs.forecast(context.principal.name, work)
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
-    document = shown(ForecastDocument, estimate, summary=estimate.why.summary, reasons=render.reasons(estimate.why))
+    document = to_document(
+        ForecastDocument, estimate, summary=estimate.why.summary, reasons=render.reasons(estimate.why)
+    )
     return Response(msgspec.json.encode(document), media_type="application/json")

@@ -23,7 +23,7 @@ from node.api.schema.partial_spec import changed_spec
 from node.api.schema.resized_script import resized
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue, NotPermitted
-from scheduler.model.errors import InvalidSpec, NotPossible
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
@@ -38,17 +38,17 @@ _NO_DEPENDENCIES = {"after": (), "after_any": False, "singleton": False}
 """These fields are replaced together."""
 
 
-def _live(kind: type[msgspec.Struct], name: str, above: str = "") -> type[msgspec.Struct]:
+def _live(kind: type[msgspec.Struct], name: str, prefix: str = "") -> type[msgspec.Struct]:
     """Return a struct with only the fields that may change, all of them optional."""
     fields: list[tuple[str, Any, Any]] = []
     for field in msgspec.structs.fields(kind):
-        path = above + field.name
+        path = prefix + field.name
         if path in _LIVE:
             fields.append((field.name, field.type | None | UnsetType, UNSET))
         elif any(each.startswith(f"{path}.") for each in _LIVE):
             part, *_ = get_args(field.type) or (field.type,)  # a job may lack it
             fields.append((field.name, _live(part, f"{field.name.title()}Change", f"{path}.") | UnsetType, UNSET))
-    if not above:
+    if not prefix:
         fields.append(("at_once", int | None | UnsetType, UNSET))
     return msgspec.defstruct(name, fields, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
@@ -63,34 +63,34 @@ _decode = msgspec.json.Decoder(UpdateBody).decode
     TASKS,
     Parameter("task", "integer", "change only this running task, until it finishes", TASK_INDEX_MAX),
     at=partial(at_home, wait_s=WAIT_S),
-    takes=UpdateBody,
+    body_type=UpdateBody,
 )
 async def update_job(context: RequestContext) -> TasksChangedDocument:
     """Change limits while it runs; with `tasks`, those of these alone."""
-    change, former, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
+    change, previous, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
     chosen = context.tasks
     if "task" in context.request.query_params:  # as nodes of the first release know it
         if chosen and chosen != ((context.integer("task"),) * 2,):
             context.refuse("task", because="the request already selects other tasks")
         chosen = ((context.integer("task"),) * 2,)
-    spec = changed(former, change)
-    if spec.priority > former.priority and not context.principal.operator:
+    spec = apply_update(previous, change)
+    if spec.priority > previous.priority and not context.principal.operator:
         raise NotPermitted(
-            f"Only operators can raise a job's priority. The priority of job {job_id} is {former.priority}."
+            f"Only operators can raise a job's priority. The priority of job {job_id} is {previous.priority}."
         )
     timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
     try:
         outcome = await context.services.jobs.update_job(
-            UpdateJob(job_id, spec, chosen, caller.name, timed=timed, operator=caller.operator)
+            UpdateJob(job_id, spec, chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
         )
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
     if outcome.refusals:
-        raise NotPossible(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
+        raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
     return TasksChangedDocument(job_id, outcome.tasks)
 
 
-def changed(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
+def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
     """Return the spec with the changes; InvalidValue names a field that is wrong."""
     named = _without_nulls(msgspec.to_builtins(change))
     named = {name: value for name, value in named.items() if value != {}}

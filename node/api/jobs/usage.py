@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime, timedelta
 import msgspec
 
 from node.api.framework import node_documents
-from node.api.framework.forward import from_all
+from node.api.framework.forward import collect_from_all
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
@@ -50,16 +50,16 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     if context.text("by") == "job":
         context.refuse("first", "last", because="usage by job is not recorded per day")
     first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
-    own = [*_of_jobs(context)] if context.text("by") == "job" else [*_of_days(context, first, last)]
+    rows = [*_rows_by_job(context)] if context.text("by") == "job" else [*_rows_by_day(context, first, last)]
     if context.forwarded:
-        return own
-    own += await from_all(context, UsageDocument)
+        return rows
+    rows += await collect_from_all(context, UsageDocument)
     states = node_documents.states(context.services)
     context.missing = [name for name in context.missing if states[name] != "left"]
-    return added_up(own)
+    return sum_rows(rows)
 
 
-def added_up(rows: list[UsageDocument]) -> list[UsageDocument]:
+def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:
     """Add up the rows of the same day, account, user and job."""
     sums: dict[tuple[str, str, str, int], UsageDocument] = {}
     for row in rows:
@@ -73,7 +73,7 @@ def added_up(rows: list[UsageDocument]) -> list[UsageDocument]:
     return [sums[key] for key in sorted(sums)]
 
 
-def _of_days(context: RequestContext, first: int, last: int) -> list[UsageDocument]:
+def _rows_by_day(context: RequestContext, first: int, last: int) -> list[UsageDocument]:
     return [
         UsageDocument(
             day=(EPOCH + timedelta(days=row.day)).isoformat(),
@@ -86,7 +86,7 @@ def _of_days(context: RequestContext, first: int, last: int) -> list[UsageDocume
     ]
 
 
-def _of_jobs(context: RequestContext) -> list[UsageDocument]:
+def _rows_by_job(context: RequestContext) -> list[UsageDocument]:
     return [
         UsageDocument(
             account=row.account, user=row.user, job=row.job, name=row.name, **msgspec.structs.asdict(row.used)

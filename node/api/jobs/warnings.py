@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.api.framework.forward import home_of, is_there
+from node.api.framework.forward import home_of, job_may_exist
 from node.api.framework.request import RequestContext
 from node.base.errors import WouldWait
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.job import JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode, code_of
+from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.spec.queueing import Dependency
 
 WARNINGS_MAX = 20
@@ -22,12 +22,15 @@ async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]
     """Return the first warnings, of a list each with its job's place; WouldWait if the caller wants none at all."""
     owner, jobs = context.principal.name, context.services.jobs
     warnings: list[str] = []
-    for place, spec in enumerate([work] if isinstance(work, JobSpec) else work):
-        said = [*jobs.warnings(owner, spec), *[await _of(context, each) for each in spec.queueing.after]]
-        said.append(context.services.notify_warning(spec))
+    for index, spec in enumerate([work] if isinstance(work, JobSpec) else work):
+        job_warnings = [
+            *jobs.warnings(owner, spec),
+            *[await _dependency_warning(context, each) for each in spec.queueing.after],
+        ]
+        job_warnings.append(context.services.notify_warning(spec))
         warnings += [
-            each if isinstance(work, JobSpec) else JobWarning(f"[{place}]: {each}", code_of(each))
-            for each in said
+            each if isinstance(work, JobSpec) else JobWarning(f"[{index}]: {each}", warning_code(each))
+            for each in job_warnings
             if each
         ]
         if len(warnings) >= WARNINGS_MAX:
@@ -37,12 +40,12 @@ async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]
     return warnings[:WARNINGS_MAX]
 
 
-async def _of(context: RequestContext, dependency: Dependency) -> str:
+async def _dependency_warning(context: RequestContext, dependency: Dependency) -> str:
     """Ask another home whether a job that is to be waited for exists. One that can't be asked gives no warning here."""
     home = home_of(context.services, dependency.job)
-    if home in (None, context.services.node) or await is_there(context, home, dependency.job):
+    if home in (None, context.services.node) or await job_may_exist(context, home, dependency.job):
         return ""
     never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
-    then = "the dependency can never be met" if never else "the dependency is ignored"
-    text = f"{format_dependency(dependency)}: the job does not exist or is no longer stored, so {then}"
+    consequence = "the dependency can never be met" if never else "the dependency is ignored"
+    text = f"{format_dependency(dependency)}: the job does not exist or is no longer stored, so {consequence}"
     return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)

@@ -22,7 +22,7 @@ from scheduler.model.job import JobParts, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.placement.requirements import with_exclusive_cores
-from scheduler.text_encoding import in_words
+from scheduler.text_encoding import translate_type_names
 
 JOBS_PER_REQUEST_MAX = 1_000
 
@@ -83,9 +83,9 @@ def decode(decoder: Callable[[bytes], Any], body: bytes, kind: type[msgspec.Stru
     try:
         return decoder(body)
     except msgspec.ValidationError as error:
-        raise _named(str(error), decode_plain(body), kind) from None
+        raise _to_invalid_value(str(error), decode_plain(body), kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise _no_json(body, error) from None
+        raise _invalid_json_error(body, error) from None
 
 
 def decode_plain(body: bytes) -> object:
@@ -93,10 +93,10 @@ def decode_plain(body: bytes) -> object:
     try:
         return _decode_any(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise _no_json(body, error) from None
+        raise _invalid_json_error(body, error) from None
 
 
-def _no_json(body: bytes, error: Exception) -> InvalidValue:
+def _invalid_json_error(body: bytes, error: Exception) -> InvalidValue:
     return InvalidValue("body", body[:60].decode("utf-8", "replace"), f"The body must be valid JSON ({error}).")
 
 
@@ -112,7 +112,9 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
         return JobSpec(
             name=job.name,
             argv=job.argv,
-            request=with_exclusive_cores(Resources(job.cpu_milli, job.memory_bytes, with_whole(job.extra)), job.limits),
+            request=with_exclusive_cores(
+                Resources(job.cpu_milli, job.memory_bytes, with_base_resources(job.extra)), job.limits
+            ),
             limit=Resources(job.limit.cpu_milli, job.limit.memory_bytes),
             env=tuple(sorted(job.env.items())),
             array=parse_array(job.array) if job.array is not None else None,
@@ -126,23 +128,23 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
         raise InvalidValue(prefix + error.field, error.value, error.expected) from None
 
 
-def with_whole(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
+def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
     """Return the extra resources, sorted. Two of `gpu/a100` (or `gpu:a100`) also count as two of `gpu`."""
     if not extra:
         return ()
     counts = {name.replace(":", "/"): count for name, count in extra.items()}
-    of_types: Counter[str] = Counter()
+    typed_totals: Counter[str] = Counter()
     for name, count in counts.items():
-        of_types[name.partition("/")[0]] += count if "/" in name else 0
+        typed_totals[name.partition("/")[0]] += count if "/" in name else 0
     return tuple(
-        sorted({**counts, **{name: max(n, counts.get(name, 0)) for name, n in of_types.items() if n > 0}}.items())
+        sorted({**counts, **{name: max(n, counts.get(name, 0)) for name, n in typed_totals.items() if n > 0}}.items())
     )
 
 
 def body_field(spec_field: str) -> str:
     """Return the body's name for a field of the spec, as the scheduler names it in a refusal, perhaps of a list."""
-    place, end, field = spec_field.rpartition("].") if spec_field.startswith("[") else ("", "", spec_field)
-    return place + end + _BODY_FIELDS.get(field, field)
+    index_prefix, end, field = spec_field.rpartition("].") if spec_field.startswith("[") else ("", "", spec_field)
+    return index_prefix + end + _BODY_FIELDS.get(field, field)
 
 
 def _check(job: JobBody) -> None:
@@ -192,7 +194,7 @@ _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`")
 
 
-def _named(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> InvalidValue:
+def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> InvalidValue:
     """Turn a decoder's message into field, value and what would be right."""
     match = _PATH.match(message)
     assert match is not None
@@ -200,13 +202,15 @@ def _named(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> 
     if unknown := _UNKNOWN.match(text):
         known = ", ".join(_fields_at(path, kind))
         return InvalidValue(
-            _joined(path, unknown[1]),
-            _value_at(body, _joined(path, unknown[1])),
+            _join_path(path, unknown[1]),
+            _value_at(body, _join_path(path, unknown[1])),
             f"There is no such field. Valid fields: {known}.",
         )
     if missing := _MISSING.match(text):
-        return InvalidValue(_joined(path, missing[1]), None, "This field is required.")
-    return InvalidValue(path or "body", _value_at(body, path), f"{text[:1].upper()}{in_words(text)[1:].rstrip('.')}.")
+        return InvalidValue(_join_path(path, missing[1]), None, "This field is required.")
+    return InvalidValue(
+        path or "body", _value_at(body, path), f"{text[:1].upper()}{translate_type_names(text)[1:].rstrip('.')}."
+    )
 
 
 def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
@@ -222,7 +226,7 @@ def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
     return tuple(each.encode_name for each in kind.fields) if isinstance(kind, msgspec.inspect.StructType) else ()
 
 
-def _joined(path: str, field: str) -> str:
+def _join_path(path: str, field: str) -> str:
     return f"{path}.{field}" if path else field
 
 

@@ -19,7 +19,7 @@ from scheduler.model.spec.part import Part
 from scheduler.placement.requirements import with_exclusive_cores
 
 AMOUNTS = ("cpu_milli", "memory_bytes", "extra")
-INSTEAD = {"argv": "arguments", "arguments": "argv"}
+EXCLUSIVE_FIELDS = {"argv": "arguments", "arguments": "argv"}
 """Of these two fields, naming one removes the other."""
 
 
@@ -40,7 +40,7 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
         elif field.name == "limit":
             changes["limit"] = _amounts(before, after, named.get("limit", {}))
         elif field.name not in named:
-            if named.get(INSTEAD.get(field.name, "")):
+            if named.get(EXCLUSIVE_FIELDS.get(field.name, "")):
                 changes[field.name] = ()
         elif isinstance(before, Part) and isinstance(after, Part):
             changes[field.name] = replace(before, **{name: getattr(after, name) for name in named[field.name]})

@@ -26,12 +26,12 @@ from node.base.notation.job_syntax import SUBMIT_LINE
 from node.base.notation.task_ranges import id_of_element
 from node.containers.allocations.slurm_variables import whole_node
 from scheduler.home.dependencies import format_dependency
-from scheduler.home.explain import Explanation, describe_excluded, describe_making_room, describe_quota
+from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
-from scheduler.placement.diagnosis import AWAY, STARTING
+from scheduler.placement.diagnosis import STARTING, UNREACHABLE
 from scheduler.views import JobSummary, JobView, TaskView
 
 WORDS_MAX, WORD_LENGTH_MAX = 20, 100
@@ -41,21 +41,21 @@ WORDS_MAX, WORD_LENGTH_MAX = 20, 100
 Document = TypeVar("Document", bound=msgspec.Struct)
 
 
-def shown(kind: type[Document], view: Any, **told: Any) -> Document:
+def to_document(kind: type[Document], view: Any, **overrides: Any) -> Document:
     """Return what users see of a view: its fields that are called the same there, and what is `told` besides.
 
     Lists of very many jobs don't use it: it takes twice as long as naming each field.
     """
-    names, values = _same(kind, type(view), (*told,))  # type: ignore[arg-type]
-    return kind(**dict(zip(names, values(view), strict=False)), **told)
+    names, values = _shared_fields(kind, type(view), (*overrides,))  # type: ignore[arg-type]
+    return kind(**dict(zip(names, values(view), strict=False)), **overrides)
 
 
 @cache
-def _same(
-    kind: type[msgspec.Struct], view: Hashable, told: tuple[str, ...]
+def _shared_fields(
+    kind: type[msgspec.Struct], view: Hashable, overrides: tuple[str, ...]
 ) -> tuple[tuple[str, ...], Callable[[object], tuple[Any, ...]]]:
     """Return the fields that both have, and what reads them."""
-    names = tuple(name for name in kind.__struct_fields__ if hasattr(view, name) and name not in told)
+    names = tuple(name for name in kind.__struct_fields__ if hasattr(view, name) and name not in overrides)
     return names, attrgetter(*names, "__class__", "__class__")
 
 
@@ -74,7 +74,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         ended_unix_s=job.ended_unix_s,
         waits_for=job.waits_for,
         why=job.why,
-        asked=asked(job.spec) if job.spec is not None else AskedDocument(),
+        asked=request_summary(job.spec) if job.spec is not None else AskedDocument(),
         listed=tuple(_task(task, job.id, job.spec.array if job.spec is not None else None) for task in job.tasks),
         untouched=job.untouched,
         untried=job.untried,
@@ -82,7 +82,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
     )
 
 
-def asked(spec: JobSpec) -> AskedDocument:
+def request_summary(spec: JobSpec) -> AskedDocument:
     queueing, gang, array = spec.queueing, spec.gang, spec.array
     script, user = spec.script or Script(), spec.user
     return AskedDocument(
@@ -122,12 +122,12 @@ def asked(spec: JobSpec) -> AskedDocument:
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:
-    return shown(
+    return to_document(
         JobDocument,
         view,
         counts={state.value: count for state, count in view.counts.items() if count},
         tasks=[_task(task, view.id, view.spec.array) for task in view.tasks],
-        asked=asked(view.spec),
+        asked=request_summary(view.spec),
         last_failure=_failure(view.last_failure),
         warnings=warnings or msgspec.UNSET,
     )
@@ -138,11 +138,11 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
         return None
     result = failure.result or Result()
     ended = {name: getattr(result, name) for name in ("exit_code", "signal", "last_lines")}
-    return shown(FailureDocument, failure, task=failure.index, **ended)
+    return to_document(FailureDocument, failure, task=failure.index, **ended)
 
 
 def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
-    return shown(
+    return to_document(
         TaskDocument,
         task,
         job_id=msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array),
@@ -152,20 +152,22 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         health_reason=task.condition.why,
         frozen=task.condition.frozen,
         frozen_for=task.condition.frozen_for.job if task.condition.frozen_for is not None else None,
-        frozen_times=task.stood.times,
-        frozen_s=round(task.stood.sum_s, 3),
+        frozen_times=task.freeze_totals.times,
+        frozen_s=round(task.freeze_totals.sum_s, 3),
         result=_result(task.result),
-        previous=tuple(shown(PreviousAttemptDocument, each, result=_result(each.result)) for each in task.previous),
+        previous=tuple(
+            to_document(PreviousAttemptDocument, each, result=_result(each.result)) for each in task.previous
+        ),
     )
 
 
 def _result(result: Result | None) -> ResultDocument | None:
-    return None if result is None else shown(ResultDocument, result)
+    return None if result is None else to_document(ResultDocument, result)
 
 
 def explanation(explained: Explanation) -> ExplanationDocument:
     """Return an explanation, its parts as a list of reasons."""
-    return shown(
+    return to_document(
         ExplanationDocument,
         explained,
         id=explained.job,
@@ -181,18 +183,20 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
     """Return the part of an explanation that is about the tasks in the view."""
     pending = sum(task.state is State.PENDING for task in view.tasks)
     states = Counter(task.state.value for task in view.tasks)
-    said = ", ".join(f"{count} {state}" for state, count in states.items())
-    alone = view.tasks[0] if len(view.tasks) == 1 else None
+    description = ", ".join(f"{count} {state}" for state, count in states.items())
+    single_task = view.tasks[0] if len(view.tasks) == 1 else None
     return msgspec.structs.replace(
         document,
-        state=alone.state if alone is not None else document.state,
-        summary=f"task {alone.index}: {alone.reason or alone.state.value}" if alone is not None else said,
+        state=single_task.state if single_task is not None else document.state,
+        summary=f"task {single_task.index}: {single_task.reason or single_task.state.value}"
+        if single_task is not None
+        else description,
         reasons=document.reasons if pending else [],
         pending_tasks=pending,
         tasks=[
             {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
             for task in view.tasks
-            if task is not alone
+            if task is not single_task
         ],
     )
 
@@ -212,12 +216,12 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
         for short in explained.short
     ]
     for text, count in explained.constraints:
-        said = describe_excluded(count, text)
-        entries.append({"kind": "constraint", "text": said, "constraint": text, "nodes": count})
+        description = describe_excluded(count, text)
+        entries.append({"kind": "constraint", "text": description, "constraint": text, "nodes": count})
     entries += [{"kind": "unfit", "text": text} for text in explained.unfit]
     for each in explained.disabled:
-        kind = "unreachable" if each.why in (AWAY, STARTING) else "not-accepting"
+        kind = "unreachable" if each.why in (UNREACHABLE, STARTING) else "not-accepting"
         entries.append({"kind": kind, "text": str(each), "nodes": each.nodes, "names": each.names})
     if count := explained.making_room:
-        entries.append({"kind": "preemption", "text": describe_making_room(count), "nodes": count})
+        entries.append({"kind": "preemption", "text": describe_preemption(count), "nodes": count})
     return entries

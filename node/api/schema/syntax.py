@@ -72,7 +72,7 @@ def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tup
     """Return conditions on a node's labels, all of which have to be met; InvalidValue says what is wrong with them."""
     if len(text) > length_max:
         raise InvalidValue("constraints", text, f"Use at most {length_max:,} characters.")
-    reader = _Expression(text)
+    reader = _ConstraintParser(text)
     try:
         clauses = reader.read()
     except ValueError as error:
@@ -80,20 +80,20 @@ def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tup
     return tuple(_any_of(clause) for clause in clauses)
 
 
-class _Expression:
+class _ConstraintParser:
     """Reads conditions with &, | and parentheses into clauses, strictly from left to right, as Slurm does."""
 
     def __init__(self, text: str) -> None:
         self._text = text.strip()
-        self._at = 0
+        self._position = 0
 
     def read(self, depth: int = 0) -> Clauses:
         """Parse up to the end, or to the parenthesis that closes this part."""
         if depth > CONSTRAINT_DEPTH_MAX:
             raise ValueError(f"Use at most {CONSTRAINT_DEPTH_MAX} levels of nested parentheses.")
         clauses = self._operand(depth)
-        while (sign := self._next()) in ("&", "|"):
-            self._at += 1
+        while (sign := self._peek()) in ("&", "|"):
+            self._position += 1
             more = self._operand(depth)
             if sign == "&":
                 clauses = tuple(dict.fromkeys(clauses + more))
@@ -107,21 +107,21 @@ class _Expression:
             raise ValueError(CONSTRAINT_EXPECTED)
         return clauses
 
-    def _next(self) -> str:
+    def _peek(self) -> str:
         """Return the next character that is no space, "" at the end."""
-        space = _SPACE.match(self._text, self._at)
-        self._at = space.end() if space else self._at
-        return self._text[self._at : self._at + 1]
+        space = _SPACE.match(self._text, self._position)
+        self._position = space.end() if space else self._position
+        return self._text[self._position : self._position + 1]
 
     def _operand(self, depth: int) -> Clauses:
-        if self._next() == "(":
-            self._at += 1
+        if self._peek() == "(":
+            self._position += 1
             clauses = self.read(depth + 1)
-            self._at += 1
+            self._position += 1
             return clauses
         for pattern, meaning in _CONDITIONS:
-            if match := pattern.match(self._text, self._at):
-                self._at = match.end()
+            if match := pattern.match(self._text, self._position):
+                self._position = match.end()
                 return ((meaning(match),),)
         raise ValueError(CONSTRAINT_EXPECTED)
 
@@ -148,8 +148,8 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
     for each in clause:
         if each.operator is Operator.IN:
             values.setdefault(each.label, []).extend(each.values)
-    one = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
-    first, *others = *one, *(each for each in clause if each.operator is not Operator.IN)
+    merged = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
+    first, *others = *merged, *(each for each in clause if each.operator is not Operator.IN)
     return msgspec.structs.replace(first, others=tuple(others)) if others else first
 
 

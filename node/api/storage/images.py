@@ -13,15 +13,15 @@ import msgspec
 from starlette.responses import Response, StreamingResponse
 
 from node.api.framework import node_documents
-from node.api.framework.forward import from_all, to_all
+from node.api.framework.forward import collect_from_all, fan_out
 from node.api.framework.parameters import Parameter
 from node.api.framework.problems import from_error
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import BYTES, MISSING, Answer, route
+from node.api.framework.routes import BYTES, MISSING, ResponseType, route
 from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNameDocument, PrunedDocument, PruneDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import NotFound
-from node.containers.images.build import BuildRequest, read_order
+from node.containers.images.build import BuildRequest, parse_build_request
 from node.containers.images.reference import is_digest, parse_image_name
 from node.containers.images.store import Image
 from scheduler.model.formatting import did_you_mean
@@ -37,19 +37,25 @@ UNUSED_FOR_S_MAX = 10 * 366 * 86_400
 @route("GET /v1/images", headers=MISSING)
 async def list_images(context: RequestContext) -> list[ImageDocument]:
     """List every image with the nodes that have it. Users are told which of their own tasks use one."""
-    return await _everywhere(context)
+    return await _list_cluster_images(context)
 
 
-async def _everywhere(context: RequestContext) -> list[ImageDocument]:
-    me, held = context.principal, context.services.jobs.machine.held_tasks()
-    mine = (
-        None if me.operator else {f"{each.job}.{each.index}.{each.attempt}" for each in held if each.owner == me.name}
+async def _list_cluster_images(context: RequestContext) -> list[ImageDocument]:
+    principal, held = context.principal, context.services.jobs.machine.held_tasks()
+    visible_users = (
+        None
+        if principal.operator
+        else {f"{each.job}.{each.index}.{each.attempt}" for each in held if each.owner == principal.name}
     )
-    own = [_document(context, image, mine) for image in context.services.images.list()]
-    return own if context.forwarded else _merged([*own, *await from_all(context, ImageDocument, get=PATH)])
+    local_images = [_document(context, image, visible_users) for image in context.services.images.list()]
+    return (
+        local_images
+        if context.forwarded
+        else _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH)])
+    )
 
 
-@route("GET /v1/images/{reference:path}/export", answers=(Answer("application/x-tar"),))
+@route("GET /v1/images/{reference:path}/export", responses=(ResponseType("application/x-tar"),))
 async def export(context: RequestContext) -> Response:
     """Return an image's root file system as a tar."""
     name, tag = _reference(context)
@@ -59,22 +65,22 @@ async def export(context: RequestContext) -> Response:
 
 @route(
     "POST /v1/images/{reference:path}/build",
-    answers=(Answer("application/x-ndjson"),),
-    takes=BuildRequest,
+    responses=(ResponseType("application/x-ndjson"),),
+    body_type=BuildRequest,
     admins="build images",
 )
 async def build(context: RequestContext) -> Response:
     """Build an image. Each step is a line of JSON; the last has the image, or says why there is none."""
     name, tag = _reference(context)
-    request = read_order(await context.body())
-    return StreamingResponse(_built(context, name, tag, request), media_type="application/x-ndjson")
+    request = parse_build_request(await context.body())
+    return StreamingResponse(_stream_build(context, name, tag, request), media_type="application/x-ndjson")
 
 
-async def _built(context: RequestContext, name: str, tag: str, request: BuildRequest) -> AsyncIterator[bytes]:
+async def _stream_build(context: RequestContext, name: str, tag: str, request: BuildRequest) -> AsyncIterator[bytes]:
     try:
         async for step in context.services.images.build(name, tag, request):
             if isinstance(step, Image):
-                context.tell(NoticeKind.IMAGE_IMPORTED, f"built {name}:{tag} as {step.digest}")
+                context.record_event(NoticeKind.IMAGE_IMPORTED, f"built {name}:{tag} as {step.digest}")
             line: object = {"image": _document(context, step)} if isinstance(step, Image) else {"progress": step}
             yield msgspec.json.encode(line) + b"\n"
     except Exception as error:  # noqa: BLE001 (from_error logs what it can't name; the status line is long gone)
@@ -84,23 +90,23 @@ async def _built(context: RequestContext, name: str, tag: str, request: BuildReq
 @route("GET /v1/images/{reference:path}", headers=MISSING)
 async def show(context: RequestContext) -> list[ImageDocument]:
     """Show one image, by its name or digest. A digest with several names is shown under each."""
-    reference, images = context.path("reference"), await _everywhere(context)
-    wanted = reference if is_digest(reference) else str(parse_image_name(reference))
-    matches = [each for each in images if wanted in (each.digest, f"{each.name}:{each.tag}")]
+    reference, images = context.path("reference"), await _list_cluster_images(context)
+    full_name = reference if is_digest(reference) else str(parse_image_name(reference))
+    matches = [each for each in images if full_name in (each.digest, f"{each.name}:{each.tag}")]
     if not matches:
-        close = did_you_mean(wanted, (f"{each.name}:{each.tag}" for each in images if each.name))
-        silent = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
-        raise NotFound(f"Image {wanted} not found{silent}{close or '.'}")
+        suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in images if each.name))
+        missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
+        raise NotFound(f"Image {full_name} not found{missing_note}{suggestion or '.'}")
     return matches
 
 
-@route("PUT /v1/images/{reference:path}", status=201, takes=BYTES, admins="import images")
+@route("PUT /v1/images/{reference:path}", status=201, body_type=BYTES, admins="import images")
 async def put(context: RequestContext) -> ImageDocument:
     """Import an image: the body is an archive, streamed into this node's store."""
     name, tag = _reference(context)
     archive = context.stream(context.services.bounds.image_bytes_max)
     image = await context.services.images.put(name, tag, archive)
-    context.tell(NoticeKind.IMAGE_IMPORTED, f"imported {name}:{tag} as {image.digest}")
+    context.record_event(NoticeKind.IMAGE_IMPORTED, f"imported {name}:{tag} as {image.digest}")
     return _document(context, image)
 
 
@@ -109,7 +115,7 @@ async def remove(context: RequestContext) -> ImageNameDocument:
     """Remove an image: its name everywhere, its content where no task uses it."""
     name, tag = _reference(context)
     await context.services.images.remove(name, tag)
-    context.tell(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
+    context.record_event(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
     return ImageNameDocument(name, tag)
 
 
@@ -133,11 +139,11 @@ async def prune(context: RequestContext) -> PruneDocument:
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
-    others, away = node_documents.others(context.services)
-    answers, missing = await to_all(context, others, timeout_s=PRUNE_TIMEOUT_S)
-    context.missing += [*missing, *away]
-    for answer in answers.values():
-        copies += msgspec.json.decode(answer.body, type=PruneDocument).copies
+    others, unreachable = node_documents.other_nodes(context.services)
+    responses, missing = await fan_out(context, others, timeout_s=PRUNE_TIMEOUT_S)
+    context.missing += [*missing, *unreachable]
+    for response in responses.values():
+        copies += msgspec.json.decode(response.body, type=PruneDocument).copies
     return PruneDocument(names=names, copies=copies)
 
 
@@ -145,7 +151,7 @@ async def _prune_names(context: RequestContext, keep_last: int, unused_for_s: fl
     """Remove the names of older tags that no node uses, and return them."""
     if context.forwarded:
         return []
-    images = await _everywhere(context)
+    images = await _list_cluster_images(context)
     if context.missing:  # A node that can't be asked may use it.
         return []
     now_s = time.time()
@@ -157,11 +163,11 @@ async def _prune_names(context: RequestContext, keep_last: int, unused_for_s: fl
     }
     digests = {f"{each.name}:{each.tag}": each.digest for each in images}
     outdated = context.services.images.outdated_names(keep_last)
-    going = [name for name in outdated if name in digests and digests[name] not in busy]
-    for name in () if dry_run else going:
+    removable = [name for name in outdated if name in digests and digests[name] not in busy]
+    for name in () if dry_run else removable:
         parsed = parse_image_name(name)
         await context.services.images.remove(parsed.name, parsed.tag)
-    return going
+    return removable
 
 
 def _reference(context: RequestContext) -> tuple[str, str]:
@@ -173,18 +179,19 @@ def _pruned(context: RequestContext, digest: str, size_bytes: int) -> PrunedDocu
     return PrunedDocument(node=context.services.node, digest=digest, size_bytes=size_bytes)
 
 
-def _document(context: RequestContext, image: Image, mine: Collection[str] | None = None) -> ImageDocument:
+def _document(context: RequestContext, image: Image, visible_users: Collection[str] | None = None) -> ImageDocument:
     """Return an image as this node has it. `mine`: name only these of its users; None: all."""
     node = context.services.node
-    users = [each for each in image.users if mine is None or each in mine]
-    copy = shown(ImageCopyDocument, image, node=node, uses=len(image.users), used_by=users[:USERS_SHOWN_MAX])
-    apart = (("stop_signal", image.stop_signal), ("health", msgspec.to_builtins(image.config.health)))
-    return shown(
+    users = [each for each in image.users if visible_users is None or each in visible_users]
+    copy = to_document(ImageCopyDocument, image, node=node, uses=len(image.users), used_by=users[:USERS_SHOWN_MAX])
+    extra_config = (("stop_signal", image.stop_signal), ("health", msgspec.to_builtins(image.config.health)))
+    return to_document(
         ImageDocument,
         image,
         nodes=[node] if image.percent == 100 else [],
         copies=[copy],
-        config=msgspec.to_builtins(image.config.with_health(None)) | {name: each for name, each in apart if each},
+        config=msgspec.to_builtins(image.config.with_health(None))
+        | {name: each for name, each in extra_config if each},
     )
 
 

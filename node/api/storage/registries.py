@@ -7,7 +7,7 @@ import msgspec
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.schema.documents import HostDocument, RegistryDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from scheduler.model.notice import NoticeKind
 
 
@@ -25,27 +25,27 @@ class RegistryOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @route("GET /v1/registries")
 async def show(context: RequestContext) -> list[RegistryDocument]:
     """List the registries that images may be pulled from."""
-    return [shown(RegistryDocument, each) for each in context.services.registries.entries()]
+    return [to_document(RegistryDocument, each) for each in context.services.registries.entries()]
 
 
 @route("PUT /v1/registries/{host}", operators="allow registries")
 async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
     """Allow a registry, or change how it is called. A password is tried before it is kept."""
     registries = context.services.registries
-    given = {
+    changes = {
         field: value
         for field in body.__struct_fields__
         if field != "password" and (value := getattr(body, field)) is not None
     }
-    wanted = msgspec.structs.replace(registries.find(context.path("host")), **given)
-    allowed = await registries.allow(wanted, body.password)
-    context.tell(NoticeKind.REGISTRY_CHANGED, f"allowed registry {allowed.host}")
-    return shown(RegistryDocument, allowed)
+    entry = msgspec.structs.replace(registries.find(context.path("host")), **changes)
+    allowed = await registries.allow(entry, body.password)
+    context.record_event(NoticeKind.REGISTRY_CHANGED, f"allowed registry {allowed.host}")
+    return to_document(RegistryDocument, allowed)
 
 
 @route("DELETE /v1/registries/{host}", operators="remove registries")
 async def remove(context: RequestContext) -> HostDocument:
     """Have nothing pulled from a registry any more."""
     await context.services.registries.forbid(context.path("host"))
-    context.tell(NoticeKind.REGISTRY_REMOVED, f"removed registry {context.path('host')}")
+    context.record_event(NoticeKind.REGISTRY_REMOVED, f"removed registry {context.path('host')}")
     return HostDocument(context.path("host"))

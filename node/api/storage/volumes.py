@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from node.api.framework.forward import at_node, from_all
+from node.api.framework.forward import at_node, collect_from_all
 from node.api.framework.parameters import OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
-from node.base.errors import NotFound, NotNow
-from scheduler.model.formatting import did_you_mean, first_of
+from node.base.errors import Conflict, NotFound
+from scheduler.model.formatting import abbreviate_list, did_you_mean
 
 if TYPE_CHECKING:
-    from node.containers.volumes.registry import OwnVolume
+    from node.containers.volumes.registry import UserVolume
 
 PATH = "/v1/volumes"
 
@@ -36,16 +36,16 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route("GET /v1/volumes", OWNER, headers=MISSING)
 async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     """List users' own volumes. Users get theirs, operators everybody's."""
-    volumes, me = context.services.volumes, context.services.node
-    if (owner := context.owner_listed()) is None:
+    volumes, local_node = context.services.volumes, context.services.node
+    if (owner := context.owner_filter()) is None:
         return []
-    known = volumes.book.of(owner)
-    here = {each.key: _document(context, each) for each in known if each.node == me}
+    known = volumes.registry.of(owner)
+    local = {each.key: _document(context, each) for each in known if each.node == local_node}
     if context.forwarded:
-        return list(here.values())
-    told = {f"{each.owner}/{each.name}": each for each in await from_all(context, VolumeDocument, get=PATH)}
-    unasked = {each.key: _as_known(each) for each in known}
-    return [(unasked | told | here)[each.key] for each in known]
+        return list(local.values())
+    reported = {f"{each.owner}/{each.name}": each for each in await collect_from_all(context, VolumeDocument, get=PATH)}
+    recorded = {each.key: _basic_document(each) for each in known}
+    return [(recorded | reported | local)[each.key] for each in known]
 
 
 @route(
@@ -57,24 +57,25 @@ async def remove(context: RequestContext) -> VolumeDocument:
     """Delete an own volume with all that is in it. 409 while a task uses it."""
     volumes, name = context.services.volumes, context.path("name")
     owner, lost = context.owner_named(), context.flag("lost")
-    known = volumes.book.get(owner, name)
+    known = volumes.registry.get(owner, name)
     if known is None:
         raise NotFound(
             f"User {owner} has no volume "
-            f"{name}{did_you_mean(name, (each.name for each in volumes.book.of(owner))) or '.'}"
+            f"{name}{did_you_mean(name, (each.name for each in volumes.registry.of(owner))) or '.'}"
         )
     node = known.node
     if lost and node != context.services.node and context.services.member_state(node) != "alive":
         await volumes.forget(owner, name)
-        return _as_known(known)
+        return _basic_document(known)
 
     async def delete() -> VolumeDocument:
         document = _document(context, known)
         if lost and volumes.has_directory(owner, name):
-            raise NotNow(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
+            raise Conflict(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
         if document.used_by and not document.missing:
-            raise NotNow(
-                f"Cannot delete volume {name}: it is in use by {first_of(document.used_by, 5)}. Stop those tasks first."
+            raise Conflict(
+                f"Cannot delete volume {name}: it is in use by {abbreviate_list(document.used_by, 5)}. "
+                "Stop those tasks first."
             )
         await volumes.remove(owner, name)
         return document
@@ -83,19 +84,26 @@ async def remove(context: RequestContext) -> VolumeDocument:
     return deleted
 
 
-def _as_known(volume: OwnVolume) -> VolumeDocument:
-    return VolumeDocument(name=volume.name, owner=volume.owner, node=volume.node, was=volume.was)
+def _basic_document(volume: UserVolume) -> VolumeDocument:
+    return VolumeDocument(name=volume.name, owner=volume.owner, node=volume.node, was=volume.former_name)
 
 
-def _document(context: RequestContext, volume: OwnVolume) -> VolumeDocument:
+def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
     """Return one that lies here. Tasks that began before it was set aside know it by its former name."""
     volumes = context.services.volumes
-    names = {volume.name, *([volume.was] if volumes.book.is_superseded(volume.owner, volume.was, volume.node) else [])}
+    names = {
+        volume.name,
+        *(
+            [volume.former_name]
+            if volumes.registry.is_superseded(volume.owner, volume.former_name, volume.node)
+            else []
+        ),
+    }
     users = [
         str(each.id)
         for each in context.services.jobs.machine.allocations()
-        if each.owner == volume.owner and not names.isdisjoint(each.spec.files.own_volumes)
+        if each.owner == volume.owner and not names.isdisjoint(each.spec.files.personal_volumes)
     ]
     missing = volumes.is_missing(volume)
     size_bytes = None if missing else volumes.sizes.get(volume.key)
-    return msgspec.structs.replace(_as_known(volume), size_bytes=size_bytes, used_by=users, missing=missing)
+    return msgspec.structs.replace(_basic_document(volume), size_bytes=size_bytes, used_by=users, missing=missing)

@@ -20,20 +20,20 @@ from node.api.framework.forward import (
     GONE,
     at_home,
     chosen_task,
+    get_visible_job,
     job_id,
     known_home,
-    visible,
 )
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
-from node.api.framework.routes import BYTES, Answer, Receiver, call, route
+from node.api.framework.routes import BYTES, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
 from node.api.tasks.task_logs import ordinal_of
 from node.base.errors import (
     Busy,
     CallerError,
-    HomeAway,
+    HomeUnreachable,
     InvalidValue,
     NotFound,
     NotPermitted,
@@ -50,7 +50,7 @@ from scheduler.views import JobView
 
 OPEN, START, USE, LIVE = "inside.open", "inside.start", "inside.use", "container.live"
 OFFSET_MAX = 1 << 62
-HOME_ASKS_S = 2.0
+HOME_EXTRA_TIMEOUT_S = 2.0
 """How much longer a home has than the task's node that it asks, so that it can tell which one is away."""
 
 
@@ -112,24 +112,24 @@ class _Live(msgspec.Struct, frozen=True, array_like=True):
     frozen: bool
 
 
-class _Told(msgspec.Struct, frozen=True, array_like=True):
+class _Reply(msgspec.Struct, frozen=True, array_like=True):
     """An answer from another node; `kind`: the error in KINDS, if it is one; `away`: a node that it could not reach,
     and why."""
 
     kind: str = ""
     text: str = ""
     payload: bytes = b""
-    away: tuple[str, str] | None = None
+    unreachable: tuple[str, str] | None = None
 
 
-KINDS: dict[str, type[Exception]] = {
+ERROR_KINDS: dict[str, type[Exception]] = {
     "not-found": NotFound,
     "unknown-job": UnknownJob,
     "busy": Busy,
     "not-permitted": NotPermitted,
 }
 
-Asked = TypeVar("Asked", bound=msgspec.Struct)
+RequestT = TypeVar("RequestT", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -138,27 +138,27 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     """Run something inside a running task. The answer is the session's id."""
     exec_request = ExecRequest(body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s)
     check(exec_request)
-    wanted, services, caller = job_id(context.path("id")), context.services, context.principal
-    home = known_home(services, wanted)
-    request = _Open(wanted, body.task, caller.name, caller.role, exec_request, caller.token)
+    requested_id, services, caller = job_id(context.path("id")), context.services, context.principal
+    home = known_home(services, requested_id)
+    request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token)
     try:
-        answer = await ask(services, home, OPEN, request, HOME_ASKS_S)
+        response = await call_node(services, home, OPEN, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
-        raise (HomeAway(home, wanted, error.why) if error.node == home else error) from None
-    return SessionDocument(answer.decode())
+        raise (HomeUnreachable(home, requested_id, error.why) if error.node == home else error) from None
+    return SessionDocument(response.decode())
 
 
 @route(
     "POST /v1/sessions/{session}/input",
     Parameter("offset", "integer", "offset of this chunk in the command's input", OFFSET_MAX),
     Parameter("ended", YES, "this is the last chunk"),
-    takes=BYTES,
+    body_type=BYTES,
 )
 async def write(context: RequestContext) -> InputTakenDocument:
     """Take the next piece of the command's input. The answer says how much has been taken in all."""
     data = await read_body(context.request, INPUT_BYTES_MAX, context.services.bounds.stall_timeout_s)
     offset, ended = context.integer("offset"), context.flag("ended")
-    return InputTakenDocument(int(await _use(context, "write", data=data, offset=offset, ended=ended)))
+    return InputTakenDocument(int(await _call_session(context, "write", data=data, offset=offset, ended=ended)))
 
 
 @route(
@@ -166,7 +166,7 @@ async def write(context: RequestContext) -> InputTakenDocument:
     Parameter("stdout", "integer", "number of stdout bytes already received", OFFSET_MAX),
     Parameter("stderr", "integer", "number of stderr bytes already received", OFFSET_MAX),
     WAIT,
-    answers=(Answer(BYTES),),
+    responses=(ResponseType(BYTES),),
     headers=("X-Stdout-Bytes", "X-Exit-Code"),
 )
 async def read(context: RequestContext) -> Response:
@@ -174,8 +174,8 @@ async def read(context: RequestContext) -> Response:
     stdout, stderr = context.integer("stdout"), context.integer("stderr")
     wait_s = context.wait_s()
     with context.services.long_polls.by(context.principal.name):
-        answer = await _use(context, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
-    output = msgspec.msgpack.decode(answer, type=ExecOutput)
+        response = await _call_session(context, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
+    output = msgspec.msgpack.decode(response, type=ExecOutput)
     context.headers["x-stdout-bytes"] = str(len(output.stdout))
     if output.exit_code is not None:
         context.headers["x-exit-code"] = str(output.exit_code)
@@ -185,14 +185,14 @@ async def read(context: RequestContext) -> Response:
 @route("POST /v1/sessions/{session}")
 async def control(context: RequestContext, body: ControlBody) -> DoneDocument:
     """Resize the session's terminal, or send a signal to its command."""
-    await _use(context, "control", control=ExecControl(body.rows, body.columns, body.signal))
+    await _call_session(context, "control", control=ExecControl(body.rows, body.columns, body.signal))
     return DoneDocument()
 
 
 @route("DELETE /v1/sessions/{session}")
 async def close(context: RequestContext) -> DoneDocument:
     """End the session and its command."""
-    await _use(context, "close")
+    await _call_session(context, "close")
     return DoneDocument()
 
 
@@ -211,46 +211,50 @@ async def thaw(context: RequestContext) -> FrozenDocument:
 async def _set_frozen(context: RequestContext, frozen: bool) -> FrozenDocument:
     job, index = context.job.id, chosen_task(context)
     node, id = find_running(context.services, context.principal, job, index)
-    await ask(context.services, node, LIVE, _Live(id, frozen))
+    await call_node(context.services, node, LIVE, _Live(id, frozen))
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
 
 
-async def _use(context: RequestContext, step: str, **fields: Any) -> bytes:
+async def _call_session(context: RequestContext, step: str, **fields: Any) -> bytes:
     token, _, node = context.path("session").partition("~")
     if len(token) != 32 or not node:
         raise NotFound("Session not found.")
     request = _Use(token, context.principal.name, step, **fields)
-    return await ask(context.services, node, USE, request, request.wait_s)
+    return await call_node(context.services, node, USE, request, request.wait_s)
 
 
-async def ask(services: Services, node: str, method: str, request: msgspec.Struct, wait_s: float = 0.0) -> bytes:
+async def call_node(services: Services, node: str, method: str, request: msgspec.Struct, wait_s: float = 0.0) -> bytes:
     """Call a node, and raise the error that it raised."""
-    patience_s = FAN_OUT_TIMEOUT_S if services.member_state(node) in GONE else FORWARD_TIMEOUT_S
-    answer = await services.peers.call(node, method, _encode(request), patience_s + wait_s)
+    timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(node) in GONE else FORWARD_TIMEOUT_S
+    response = await services.peers.call(node, method, _encode(request), timeout_s + wait_s)
     try:
-        told = msgspec.msgpack.decode(answer, type=_Told)
+        reply = msgspec.msgpack.decode(response, type=_Reply)
     except msgspec.DecodeError:
         raise PeerRefused(node, "its response cannot be decoded") from None
-    if told.away is not None:
-        raise PeerUnreachable(*told.away)
-    if told.kind:
-        raise KINDS.get(told.kind, CallerError)(told.text)
-    return told.payload
+    if reply.unreachable is not None:
+        raise PeerUnreachable(*reply.unreachable)
+    if reply.kind:
+        raise ERROR_KINDS.get(reply.kind, CallerError)(reply.text)
+    return reply.payload
 
 
-def telling(method: str, kind: type[Asked]) -> Callable[[Callable[[Services, Asked], Awaitable[bytes]]], Receiver]:
+def error_preserving_call(
+    method: str, kind: type[RequestT]
+) -> Callable[[Callable[[Services, RequestT], Awaitable[bytes]]], Receiver]:
     """Declare what answers `ask`: the caller's errors keep their kind on the way back, over any number of nodes."""
 
     async def receive(
-        handler: Callable[[Services, Asked], Awaitable[bytes]], services: Services, payload: bytes
+        handler: Callable[[Services, RequestT], Awaitable[bytes]], services: Services, payload: bytes
     ) -> bytes:
         try:
-            return _encode(_Told(payload=await handler(services, msgspec.msgpack.decode(payload, type=kind))))
+            return _encode(_Reply(payload=await handler(services, msgspec.msgpack.decode(payload, type=kind))))
         except (NotFound, Busy, CallerError, UnknownJob) as error:
-            name = next((name for name, known in KINDS.items() if isinstance(error, known)), "refused")
-            return _encode(_Told(name, str(error)))
+            name = next((name for name, known in ERROR_KINDS.items() if isinstance(error, known)), "refused")
+            return _encode(_Reply(name, str(error)))
         except PeerUnreachable as error:
-            return _encode(_Told("busy", str(error), away=(error.node, error.why)))  # as earlier releases read it
+            return _encode(
+                _Reply("busy", str(error), unreachable=(error.node, error.why))
+            )  # as earlier releases read it
 
     return lambda handler: call(method)(partial(receive, handler))
 
@@ -258,7 +262,7 @@ def telling(method: str, kind: type[Asked]) -> Callable[[Callable[[Services, Ask
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
     """Return where a task of this home runs; UnknownJob unless the caller may see it, NotFound unless it runs."""
     job, index = services.jobs.machine.element(job) or (job, index)
-    view = visible(services, caller, job)
+    view = get_visible_job(services, caller, job)
     task = services.jobs.machine.job(job, ordinal_of(view, index), 1).tasks[0]
     if task.state is not State.RUNNING:
         raise NotFound(f"Task {job}.{index} is not running (state: {task.state}).")
@@ -276,28 +280,28 @@ def _check_account(job: JobView, caller: Principal) -> None:
         )
 
 
-@telling(OPEN, _Open)
+@error_preserving_call(OPEN, _Open)
 async def _open_at_home(services: Services, request: _Open) -> bytes:
     caller = Principal(request.user, request.role)
     node, id = find_running(services, caller, request.job, request.index)
     _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
-    token = await ask(services, node, START, _Start(id, request.user, request.exec_request, request.access))
+    token = await call_node(services, node, START, _Start(id, request.user, request.exec_request, request.access))
     return f"{token.decode()}~{node}".encode()
 
 
-@telling(START, _Start)
+@error_preserving_call(START, _Start)
 async def _start_here(services: Services, request: _Start) -> bytes:
     container, access = str(request.allocation), request.access
     return (await services.exec_sessions.open(request.user, container, request.exec_request, access)).encode()
 
 
-@telling(LIVE, _Live)
+@error_preserving_call(LIVE, _Live)
 async def _freeze_here(services: Services, request: _Live) -> bytes:
     await services.exec_sessions.set_frozen(str(request.allocation), request.frozen)
     return b""
 
 
-@telling(USE, _Use)
+@error_preserving_call(USE, _Use)
 async def _use_here(services: Services, request: _Use) -> bytes:
     sessions = services.exec_sessions
     match request.step:
@@ -306,7 +310,9 @@ async def _use_here(services: Services, request: _Use) -> bytes:
             return b"%d" % taken
         case "read":
             wait_s = request.wait_s
-            return _encode(await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s))
+            return _encode(
+                await sessions.from_metadata(request.user, request.token, request.offset, request.stderr, wait_s)
+            )
         case "control":
             await sessions.control(request.user, request.token, request.control)
         case "close":

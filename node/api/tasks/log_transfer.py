@@ -14,7 +14,7 @@ import trio
 from node.api.framework.request import WAIT_S_MAX
 from node.api.framework.routes import call
 from node.api.framework.services import Services
-from node.containers.runtime.log_times import LINE_BYTES_MAX, stamped
+from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
 from node.containers.runtime.protocol import STREAMS, Stream
 from scheduler.model.task import AllocationId
 
@@ -33,7 +33,7 @@ REFUSED = "the node could not write the output to its disk"
 Streams = Stream | Literal["both"]
 
 
-class Gap(msgspec.Struct, frozen=True, array_like=True):
+class LogGap(msgspec.Struct, frozen=True, array_like=True):
     """A missing part of an attempt's output, from one offset to another; `end` None: up to the end of the stream."""
 
     stream: Stream
@@ -43,7 +43,7 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
     attempt: int = 0
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True):
+class LogPiece(msgspec.Struct, frozen=True, array_like=True):
     """A part of a task's output. `attempt` 0: not known. `ended`: nothing will follow.
 
     `gaps`: what is missing before the end of this part. `size`: how much has been written so far.
@@ -53,7 +53,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     next_offset: str = "0"
     ended: bool = False
     attempt: int = 0
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[LogGap, ...] = ()
     size: int = 0
 
 
@@ -75,7 +75,7 @@ class ReadLog(msgspec.Struct, frozen=True, array_like=True):
     stamped: bool = False
 
 
-decode_piece = msgspec.msgpack.Decoder(Piece).decode
+decode_piece = msgspec.msgpack.Decoder(LogPiece).decode
 encode = msgspec.msgpack.Encoder().encode
 _decode_read = msgspec.msgpack.Decoder(ReadLog).decode
 
@@ -93,7 +93,7 @@ def join_offsets(offsets: dict[Stream, int]) -> str:
     return str(offsets["stderr"] << OFFSET_BITS | offsets["stdout"])
 
 
-async def read(logs: LogReader, request: ReadLog) -> Piece:
+async def read(logs: LogReader, request: ReadLog) -> LogPiece:
     """Return the next piece of a container's output, waiting for one if asked to."""
     deadline = trio.current_time() + min(request.wait_s, WAIT_S_MAX)
     while True:
@@ -103,27 +103,31 @@ async def read(logs: LogReader, request: ReadLog) -> Piece:
         await trio.sleep(POLL_S)
 
 
-async def _read_now(logs: LogReader, request: ReadLog) -> Piece:
-    room = min(request.limit, PIECE_BYTES_MAX)
+async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
+    bytes_max = min(request.limit, PIECE_BYTES_MAX)
     data, gaps, all_ended, size = b"", [], True, 0
     offsets = split_offset(request.stream, request.offset)
     if request.offset == "0" and (request.since_ms or request.lines is not None):
-        offsets = {each: logs.start_of(request.allocation, each, request.since_ms, request.lines) for each in offsets}
+        offsets = {
+            each: logs.start_offset(request.allocation, each, request.since_ms, request.lines) for each in offsets
+        }
     for stream in STREAMS:
-        if stream not in offsets or room <= len(data):
+        if stream not in offsets or bytes_max <= len(data):
             all_ended = all_ended and stream not in offsets
             continue
         start = offsets[stream]
-        chunk, ended = await logs.read(request.allocation, stream, start, room - len(data), 0.0, request.whole)
+        chunk, ended = await logs.from_metadata(
+            request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole
+        )
         if chunk.offset > start:
-            gaps.append(Gap(stream, start, chunk.offset, REFUSED if chunk.refused else DROPPED))
+            gaps.append(LogGap(stream, start, chunk.offset, REFUSED if chunk.refused else DROPPED))
         text, offsets[stream] = chunk.data, chunk.offset + len(chunk.data)
         if request.stamped:
             text, offsets[stream], ended = await _stamped(
-                logs, request.allocation, stream, chunk, room - len(data), ended=ended
+                logs, request.allocation, stream, chunk, bytes_max - len(data), ended=ended
             )
         data, all_ended, size = data + text, all_ended and ended, size + chunk.size
-    return Piece(data, join_offsets(offsets), all_ended, 0, tuple(gaps), size)
+    return LogPiece(data, join_offsets(offsets), all_ended, 0, tuple(gaps), size)
 
 
 async def _stamped(
@@ -133,13 +137,13 @@ async def _stamped(
     data, broken = chunk.data, False
     while data and b"\n" not in data and not ended and not broken and len(data) < LINE_BYTES_MAX:
         # A line may go on in the next segment; or what follows of it is gone.
-        more, ended = await logs.read(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
+        more, ended = await logs.from_metadata(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
         if not more.data:
             break
         broken = more.offset != chunk.offset + len(data)
         data += b"" if broken else more.data
-    notes = logs.notes(id, stream, chunk.offset, chunk.offset + len(data))
-    text, used = stamped(data, chunk.offset, notes, bytes_max, last=ended or broken)
+    notes = logs.time_marks(id, stream, chunk.offset, chunk.offset + len(data))
+    text, used = add_timestamps(data, chunk.offset, notes, bytes_max, last=ended or broken)
     return text, chunk.offset + used, ended and not broken and used == len(data)
 
 

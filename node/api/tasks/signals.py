@@ -16,13 +16,13 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.api.schema.documents import TasksChangedDocument
-from node.api.tasks.exec_sessions import ask, telling
+from node.api.tasks.exec_sessions import call_node, error_preserving_call
 from node.base.errors import CallerError, InvalidValue, PeerError
-from node.containers.runtime.protocol import Whom
+from node.containers.runtime.protocol import SignalTarget
 from scheduler.job_list import JobFilter, ShownTasks
-from scheduler.model.errors import NotPossible
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobSpec, State
-from scheduler.model.ranges import has
+from scheduler.model.ranges import ranges_contain
 from scheduler.model.spec import life
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
@@ -43,7 +43,7 @@ class _Signal(msgspec.Struct, frozen=True, array_like=True):
 
     allocations: tuple[AllocationId, ...]
     name: str
-    whom: Whom
+    whom: SignalTarget
 
 
 @route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)
@@ -51,30 +51,34 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
     """Send a signal to what runs of a job, or of some of its tasks."""
     name, tasks, job_id = _name(body.signal), context.tasks, context.job.id
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
-    running = [each for each in job.tasks if each.state is State.RUNNING and (not tasks or has(tasks, each.index))]
+    running = [
+        each for each in job.tasks if each.state is State.RUNNING and (not tasks or ranges_contain(tasks, each.index))
+    ]
     if not running:
-        raise NotPossible(f"Cannot signal job {job_id}: none of {'the selected' if tasks else 'its'} tasks is running.")
-    by_node: dict[tuple[str, Whom], list[AllocationId]] = defaultdict(list)
+        raise OperationNotAllowed(
+            f"Cannot signal job {job_id}: none of {'the selected' if tasks else 'its'} tasks is running."
+        )
+    by_node: dict[tuple[str, SignalTarget], list[AllocationId]] = defaultdict(list)
     for task, whom in _receivers(context.job.spec, running, body.whom):
         by_node[task.node, whom].append(AllocationId(job_id, task.index, task.attempt))
-    count, why = 0, ""
+    count, last_error = 0, ""
 
     async def send(node: str, request: _Signal) -> None:
-        nonlocal count, why
+        nonlocal count, last_error
         try:
-            count += int(await ask(context.services, node, METHOD, request))
+            count += int(await call_node(context.services, node, METHOD, request))
         except (PeerError, CallerError) as error:
-            why = str(error)
+            last_error = str(error)
 
     async with trio.open_nursery() as nursery:
         for (node, whom), ids in by_node.items():
             nursery.start_soon(send, node, _Signal(tuple(ids), name, whom))
-    if why and not count:
-        raise NotPossible(why)
+    if last_error and not count:
+        raise OperationNotAllowed(last_error)
     return TasksChangedDocument(job_id, count)
 
 
-def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tuple[TaskView, Whom]]:
+def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tuple[TaskView, SignalTarget]]:
     """Yield each task with the processes to signal.
 
     In a gang that reserves room for its script, other tasks have only steps. A command counts as its own step.
@@ -100,7 +104,7 @@ def _name(text: str) -> str:
     return word
 
 
-@telling(METHOD, _Signal)
+@error_preserving_call(METHOD, _Signal)
 async def _signal_here(services: Services, request: _Signal) -> bytes:
     containers = [str(each) for each in request.allocations]
     return b"%d" % await services.exec_sessions.signal(containers, request.name, request.whom)

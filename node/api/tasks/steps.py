@@ -13,16 +13,16 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import StepDocument, TaskStepsDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import Busy, PeerRefused, PeerUnreachable
 from node.containers.runtime.steps import Step, TaskSteps
 from scheduler.job_list import JobFilter, ShownTasks
-from scheduler.model.ranges import has
+from scheduler.model.ranges import ranges_contain
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
 
 METHOD = "steps.read"
-NOTHING = TaskSteps()
+NO_STEPS = TaskSteps()
 
 _decode_ids = msgspec.msgpack.Decoder(tuple[AllocationId, ...]).decode
 _decode_steps = msgspec.msgpack.Decoder(tuple[TaskSteps, ...]).decode
@@ -35,12 +35,12 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
     named in a header."""
     tasks, job_id, in_gang = context.tasks, context.job.id, context.job.spec.gang is not None
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.ALL))
-    tried = [each for each in job.tasks if each.node and (not tasks or has(tasks, each.index))]
+    tried = [each for each in job.tasks if each.node and (not tasks or ranges_contain(tasks, each.index))]
     nodes = list(dict.fromkeys(each.node for each in job.tasks if each.node)) if in_gang else []
     documents: list[TaskStepsDocument] = []
 
-    async def ask(node: str, asked: list[TaskView]) -> None:
-        ids = tuple(AllocationId(job_id, each.index, each.attempt) for each in asked)
+    async def fetch_steps(node: str, node_tasks: list[TaskView]) -> None:
+        ids = tuple(AllocationId(job_id, each.index, each.attempt) for each in node_tasks)
         try:
             read = await context.services.peers.call(node, METHOD, _encode(ids), FORWARD_TIMEOUT_S)
             lists = _decode_steps(read)
@@ -49,24 +49,26 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
         except (PeerUnreachable, Busy):
             context.missing.append(node)
             return
-        for each, own in zip(asked, lists, strict=False):
-            if own != NOTHING:
-                steps = [_step(step, nodes or [node]) for step in own.steps]
+        for each, task_steps in zip(node_tasks, lists, strict=False):
+            if task_steps != NO_STEPS:
+                steps = [_step(step, nodes or [node]) for step in task_steps.steps]
                 documents.append(
-                    TaskStepsDocument(task=each.index, steps=steps, cpu_s=own.cpu_s, memory_bytes=own.memory_bytes)
+                    TaskStepsDocument(
+                        task=each.index, steps=steps, cpu_s=task_steps.cpu_s, memory_bytes=task_steps.memory_bytes
+                    )
                 )
 
     by_node: dict[str, list[TaskView]] = defaultdict(list)
     for each in tried[:1] if in_gang else tried:  # a gang's script runs in its first task
         by_node[each.node].append(each)
     async with trio.open_nursery() as nursery:
-        for node, asked in by_node.items():
-            nursery.start_soon(ask, node, asked)
+        for node, node_tasks in by_node.items():
+            nursery.start_soon(fetch_steps, node, node_tasks)
     return sorted(documents, key=lambda each: each.task)
 
 
 def _step(step: Step, nodes: list[str]) -> StepDocument:
-    return shown(StepDocument, step, nodes=[nodes[place] for place in step.nodes if place < len(nodes)])
+    return to_document(StepDocument, step, nodes=[nodes[index] for index in step.nodes if index < len(nodes)])
 
 
 @call(METHOD)

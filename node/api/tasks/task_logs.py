@@ -20,7 +20,7 @@ from node.api.framework import node_documents
 from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter, whole_number
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import BYTES, Answer, route
+from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.framework.services import Services
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.api.tasks.log_transfer import (
@@ -29,8 +29,8 @@ from node.api.tasks.log_transfer import (
     PIECE_BYTES_MAX,
     POLL_S,
     REFUSED,
-    Gap,
-    Piece,
+    LogGap,
+    LogPiece,
     ReadLog,
     Streams,
     decode_piece,
@@ -41,13 +41,13 @@ from node.api.tasks.log_transfer import (
 from node.base.errors import NotFound, PeerRefused, PeerUnreachable
 from node.containers.runtime.protocol import STREAMS
 from scheduler.model.spec.queueing import UNIX_MAX_S
-from scheduler.model.task import ATTEMPTS_KEPT, AllocationId, Result
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId, Result
 from scheduler.views import JobView, TaskView
 
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
 PREVIOUS = "previous"
-FORGOTTEN = "the node retains only recent output and has deleted this attempt's"
+EVICTED = "the node retains only recent output and has deleted this attempt's"
 
 
 @route(
@@ -64,16 +64,16 @@ FORGOTTEN = "the node retains only recent output and has deleted this attempt's"
     Parameter("timestamps", YES, "return complete lines, each prefixed with its timestamp"),
     WAIT,
     at=at_home,
-    answers=(Answer(BYTES),),
+    responses=(ResponseType(BYTES),),
     headers=("X-Next-Offset", "X-Ended", "X-Attempt", "X-Newest-Attempt", "X-Size", "X-Gaps"),
 )
 async def show(context: RequestContext) -> Response:
     """Return what a task wrote. Headers say where the next piece begins, whether one will come, and what is missing."""
-    index, named = chosen_task(context), context.text("attempt") or "0"
+    index, attempt_text = chosen_task(context), context.text("attempt") or "0"
     ordinal = ordinal_of(context.job, index)
-    attempt = 0 if named == PREVIOUS else whole_number("attempt", named, 0, TASK_INDEX_MAX)
-    alone = context.flag("alone") or named == PREVIOUS
-    wanted = ReadLog(
+    attempt = 0 if attempt_text == PREVIOUS else whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
+    single_attempt = context.flag("alone") or attempt_text == PREVIOUS
+    log_request = ReadLog(
         AllocationId(context.job.id, index, attempt),
         cast(Streams, context.text("stream")),
         str(context.integer("offset")),
@@ -84,15 +84,15 @@ async def show(context: RequestContext) -> Response:
         context.integer("tail") if "tail" in context.request.query_params else None,
         context.flag("timestamps"),
     )
-    log = _TaskLog(context.services, ordinal, wanted, alone)
-    if alone:
-        log.choose(named)
+    log = _TaskLog(context.services, ordinal, log_request, single_attempt)
+    if single_attempt:
+        log.choose(attempt_text)
     with context.services.long_polls.by(context.principal.name):
         piece = await log.read()
     return Response(piece.data, media_type=BYTES, headers=_headers(piece, log.task.attempt))
 
 
-def _headers(piece: Piece, newest: int) -> dict[str, str]:
+def _headers(piece: LogPiece, newest: int) -> dict[str, str]:
     headers = {
         "x-next-offset": piece.next_offset,
         "x-ended": "1" if piece.ended else "0",
@@ -119,7 +119,7 @@ class _Attempt(NamedTuple):
     number: int
     node: str
     result: Result | None
-    over: bool
+    finished: bool
 
 
 def _attempts(task: TaskView) -> list[_Attempt]:
@@ -130,74 +130,76 @@ def _attempts(task: TaskView) -> list[_Attempt]:
     return attempts
 
 
-RETURNS = ("alive", "suspect", "down")
+RECOVERABLE_STATES = ("alive", "suspect", "down")
 """States of nodes that answer now or may answer later."""
 
 
 class _TaskLog:
     """One request for a task's output; it may go on from one attempt to the next."""
 
-    def __init__(self, services: Services, ordinal: int, wanted: ReadLog, alone: bool) -> None:
+    def __init__(self, services: Services, ordinal: int, log_request: ReadLog, single_attempt: bool) -> None:
         """`alone`: read only the wanted attempt."""
         self._services = services
         self._ordinal = ordinal
-        self._wanted = wanted
-        self._alone = alone
-        self._attempt, self._offset = wanted.allocation.attempt, wanted.offset
-        self._began_with = 0
-        self._gaps: list[Gap] = []
+        self._request = log_request
+        self._single_attempt = single_attempt
+        self._attempt, self._offset = log_request.allocation.attempt, log_request.offset
+        self._first_attempt = 0
+        self._gaps: list[LogGap] = []
 
     @property
     def task(self) -> TaskView:
-        return self._services.jobs.machine.job(self._wanted.allocation.job, self._ordinal, 1).tasks[0]
+        return self._services.jobs.machine.job(self._request.allocation.job, self._ordinal, 1).tasks[0]
 
-    def choose(self, named: str) -> None:
+    def choose(self, attempt_text: str) -> None:
         """Choose the attempt that the caller named; NotFound unless it is remembered."""
         task = self.task
-        title = f"Task {task.index} of job {self._wanted.allocation.job}"
+        title = f"Task {task.index} of job {self._request.allocation.job}"
         known = [attempt.number for attempt in _attempts(task)]
-        if named == PREVIOUS:
+        if attempt_text == PREVIOUS:
             if not task.previous:
                 raise NotFound(f"{title} has no previous attempt.")
             self._attempt = task.previous[-1].attempt
         elif self._attempt and self._attempt not in known:
-            kept = f"Available attempts: {', '.join(map(str, known))}." if known else "The task has not started yet."
-            raise NotFound(f"{title} has no attempt {self._attempt}. {kept}")
+            available = (
+                f"Available attempts: {', '.join(map(str, known))}." if known else "The task has not started yet."
+            )
+            raise NotFound(f"{title} has no attempt {self._attempt}. {available}")
 
-    async def read(self) -> Piece:
+    async def read(self) -> LogPiece:
         """Return the next piece; the next attempt is waited for as new bytes are."""
-        deadline = trio.current_time() + self._wanted.wait_s
+        deadline = trio.current_time() + self._request.wait_s
         while True:
             attempt = await self._next_attempt()
-            piece = Piece(b"", self._offset, self.task.state.final)
+            piece = LogPiece(b"", self._offset, self.task.state.final)
             if attempt is not None:
                 piece = await self._read_attempt(attempt, max(0.0, deadline - trio.current_time()))
                 self._offset = piece.next_offset
-                if piece.ended and not piece.data and not self._alone and self._later() is not None:
+                if piece.ended and not piece.data and not self._single_attempt and self._advance_attempt() is not None:
                     continue
             task = self.task
             newest = attempt is None or attempt.number == task.attempt
-            ended = piece.ended and (self._alone or (task.state.final and newest))
+            ended = piece.ended and (self._single_attempt or (task.state.final and newest))
             if piece.data or ended or trio.current_time() >= deadline:
                 number = self._attempt or (task.attempt if ended else 0)
-                return Piece(piece.data, self._offset, ended, number, tuple(self._gaps), piece.size)
+                return LogPiece(piece.data, self._offset, ended, number, tuple(self._gaps), piece.size)
             await trio.sleep(POLL_S)
 
     async def _next_attempt(self) -> _Attempt | None:
         """Choose the attempt to read and its offset; None if there is none yet."""
         attempts = _attempts(self.task)
-        if not self._attempt and self._wanted.since_ms:
+        if not self._attempt and self._request.since_ms:
             self._attempt = self._first_since(attempts)
         if not self._attempt:
             self._attempt = await self._newest_that_wrote(attempts)
         attempt = next((each for each in attempts if each.number >= self._attempt), None)
         if attempt is not None and attempt.number != self._attempt:
-            if len(self.task.previous) == ATTEMPTS_KEPT and attempt is attempts[0]:
-                self._miss(None, f"the home node stores only the last {ATTEMPTS_KEPT} attempts of a task")
+            if len(self.task.previous) == ATTEMPT_HISTORY_MAX and attempt is attempts[0]:
+                self._record_gap(None, f"the home node stores only the last {ATTEMPT_HISTORY_MAX} attempts of a task")
             self._attempt, self._offset = attempt.number, "0"
         return attempt
 
-    def _later(self) -> _Attempt | None:
+    def _advance_attempt(self) -> _Attempt | None:
         """The attempt after this one, to be read next."""
         attempt = next((each for each in _attempts(self.task) if each.number > self._attempt), None)
         if attempt is not None:
@@ -207,7 +209,7 @@ class _TaskLog:
     def _first_since(self, attempts: list[_Attempt]) -> int:
         """Return the first attempt that may have written anything since then; 0 if there is none."""
         ends = ((each.number, each.result.ended_unix_s if each.result is not None else inf) for each in attempts)
-        return next((number for number, end_s in ends if end_s * 1000 >= self._wanted.since_ms), 0)
+        return next((number for number, end_s in ends if end_s * 1000 >= self._request.since_ms), 0)
 
     async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
         """Return the newest attempt, or an earlier one if only that has written anything."""
@@ -217,59 +219,61 @@ class _TaskLog:
                     return each.number
                 continue
             with suppress(PeerUnreachable):
-                if (await self._ask(self._where_it_is(each), ReadLog(self._id(each), "both", "0", 1, 0.0))).data:
+                if (
+                    await self._fetch(self._with_current_node_name(each), ReadLog(self._id(each), "both", "0", 1, 0.0))
+                ).data:
                     return each.number
         return attempts[-1].number if attempts else 0
 
-    async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> Piece:
+    async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> LogPiece:
         """Return the next piece of an attempt. What its node no longer has is recorded as missing."""
-        wanted = self._wanted
+        log_request = self._request
         # Later attempts are read from the beginning.
-        lines = wanted.lines if attempt.number == (self._began_with or attempt.number) else None
-        self._began_with = self._began_with or attempt.number
+        lines = log_request.lines if attempt.number == (self._first_attempt or attempt.number) else None
+        self._first_attempt = self._first_attempt or attempt.number
         request = msgspec.structs.replace(
-            wanted, allocation=self._id(attempt), offset=self._offset, wait_s=wait_s, lines=lines
+            log_request, allocation=self._id(attempt), offset=self._offset, wait_s=wait_s, lines=lines
         )
-        attempt = self._where_it_is(attempt)
+        attempt = self._with_current_node_name(attempt)
         try:
-            piece = await self._ask(attempt, request)
+            piece = await self._fetch(attempt, request)
         except (PeerUnreachable, PeerRefused):  # refused: another node is where this one was
-            if not attempt.over or node_documents.state_of(self._services, attempt.node) in RETURNS:
+            if not attempt.finished or node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
                 raise
-            self._miss(
+            self._record_gap(
                 attempt.result, f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
             )
-            return Piece(b"", self._offset, ended=True)
+            return LogPiece(b"", self._offset, ended=True)
         self._gaps += [msgspec.structs.replace(gap, attempt=attempt.number) for gap in piece.gaps]
         if piece.ended and attempt.result is not None and attempt.result.written is not None:
             self._offset = piece.next_offset
-            self._miss(attempt.result, REFUSED if piece.size else FORGOTTEN)
+            self._record_gap(attempt.result, REFUSED if piece.size else EVICTED)
             piece = msgspec.structs.replace(piece, next_offset=self._offset)
         return piece
 
-    def _miss(self, result: Result | None, why: str) -> None:
+    def _record_gap(self, result: Result | None, reason: str) -> None:
         """Note as missing what the attempt wrote after the present offsets, and go on behind it."""
-        offsets = split_offset(self._wanted.stream, self._offset)
+        offsets = split_offset(self._request.stream, self._offset)
         for stream, start in offsets.items():
             end = result.written[STREAMS.index(stream)] if result is not None and result.written is not None else None
             if end is None or end > start:
-                self._gaps.append(Gap(stream, start, end, why, self._attempt))
+                self._gaps.append(LogGap(stream, start, end, reason, self._attempt))
                 offsets[stream] = start if end is None else end
         self._offset = join_offsets(offsets)
 
-    def _where_it_is(self, attempt: _Attempt) -> _Attempt:
+    def _with_current_node_name(self, attempt: _Attempt) -> _Attempt:
         """Return the node's present name: a renamed host still has the output."""
-        if node_documents.state_of(self._services, attempt.node) in RETURNS:
+        if node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
             return attempt
         return attempt._replace(node=self._services.renamed(attempt.node))
 
     def _id(self, attempt: _Attempt) -> AllocationId:
-        return msgspec.structs.replace(self._wanted.allocation, attempt=attempt.number)
+        return msgspec.structs.replace(self._request.allocation, attempt=attempt.number)
 
-    async def _ask(self, attempt: _Attempt, request: ReadLog) -> Piece:
+    async def _fetch(self, attempt: _Attempt, request: ReadLog) -> LogPiece:
         timeout_s = FORWARD_TIMEOUT_S + request.wait_s
-        answer = await self._services.peers.call(attempt.node, METHOD, encode(request), timeout_s)
+        response = await self._services.peers.call(attempt.node, METHOD, encode(request), timeout_s)
         try:
-            return decode_piece(answer)
+            return decode_piece(response)
         except msgspec.DecodeError:
             raise PeerRefused(attempt.node, "its response cannot be decoded") from None

@@ -15,14 +15,14 @@ from msgspec.structs import replace
 from node.api.framework.parameters import OF_USER, OWNER, STRICT, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.api.jobs.job_routes import completed, permitted
+from node.api.jobs.job_routes import apply_permissions, complete_spec
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import warnings_of
 from node.api.schema.job_schema import JobBody, body_field, job_spec
-from node.api.workloads.service_routes import named
+from node.api.workloads.service_routes import owner_and_name
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.events import ScheduleStep, SteerSchedule
+from scheduler.model.events import ControlSchedule, ScheduleStep
 from scheduler.model.job import JobSpec
 from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
 
@@ -69,7 +69,7 @@ class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 @route("GET /v1/schedules", OWNER)
 async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
     """List the caller's schedules, or those of `owner`. Operators see all."""
-    if (owner := context.owner_listed()) is None:
+    if (owner := context.owner_filter()) is None:
         return []
     requests = context.services.jobs.machine.parts.schedule_requests
     documents = []
@@ -82,7 +82,9 @@ async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
 @route("GET /v1/schedules/{name}", OF_USER)
 async def show(context: RequestContext) -> ScheduleDocument:
     """Show a schedule with its last runs."""
-    return document(context.services.jobs.machine.parts.schedule_requests.view("/".join(named(context)), time.time()))
+    return document(
+        context.services.jobs.machine.parts.schedule_requests.view("/".join(owner_and_name(context)), time.time())
+    )
 
 
 @route(
@@ -94,10 +96,12 @@ async def show(context: RequestContext) -> ScheduleDocument:
 )
 async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     """Have a job run at these times from now on."""
-    owner, name = named(context)
-    spec, not_taken = permitted(context, completed(context, job_spec(body, "", b"\\u" in await context.body())))
+    owner, name = owner_and_name(context)
+    spec, permission_warnings = apply_permissions(
+        context, complete_spec(context, job_spec(body, "", b"\\u" in await context.body()))
+    )
     assert isinstance(spec, JobSpec)
-    warnings = [*await warnings_of(context, spec), *not_taken, *image_warnings(context.services, [spec])]
+    warnings = [*await warnings_of(context, spec), *permission_warnings, *image_warnings(context.services, [spec])]
     spec = spec if body.name != JobBody().name else replace(spec, name=name)
     schedule = Schedule(
         owner, name, 0, "", spec, body.every, body.timezone, body.overlap, body.missed, source=body.source
@@ -114,31 +118,31 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
 @route("DELETE /v1/schedules/{name}", OF_USER)
 async def remove(context: RequestContext) -> ScheduleDocument:
     """Forget a schedule. Runs that have begun go on."""
-    return await _steer(context, ScheduleStep.REMOVE)
+    return await _apply_step(context, ScheduleStep.REMOVE)
 
 
 @route("POST /v1/schedules/{name}/pause", OF_USER)
 async def pause(context: RequestContext) -> ScheduleDocument:
     """Start no more runs."""
-    return await _steer(context, ScheduleStep.PAUSE)
+    return await _apply_step(context, ScheduleStep.PAUSE)
 
 
 @route("POST /v1/schedules/{name}/resume", OF_USER)
 async def resume(context: RequestContext) -> ScheduleDocument:
     """Go on after a pause."""
-    return await _steer(context, ScheduleStep.RESUME)
+    return await _apply_step(context, ScheduleStep.RESUME)
 
 
 @route("POST /v1/schedules/{name}/run", OF_USER)
 async def run(context: RequestContext) -> ScheduleDocument:
     """Start a run now, beside the schedule's times."""
-    return await _steer(context, ScheduleStep.RUN)
+    return await _apply_step(context, ScheduleStep.RUN)
 
 
-async def _steer(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
-    key, caller = "/".join(named(context)), context.principal
-    event = SteerSchedule(key, step, time.time(), caller.name, caller.operator)
-    return document(await context.services.jobs.ask(event))
+async def _apply_step(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
+    key, caller = "/".join(owner_and_name(context)), context.principal
+    event = ControlSchedule(key, step, time.time(), caller.name, caller.operator)
+    return document(await context.services.jobs.request(event))
 
 
 def document(view: ScheduleView) -> ScheduleDocument:

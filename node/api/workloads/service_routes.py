@@ -11,25 +11,25 @@ from typing import Any
 
 import msgspec
 
-from node.api.framework.forward import at_keeper
+from node.api.framework.forward import at_controller
 from node.api.framework.parameters import OF_USER, OWNER, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import Answer, route
-from node.api.jobs.home_directories import require_own_homes
+from node.api.framework.routes import ResponseType, route
+from node.api.jobs.home_directories import check_home_directories
 from node.api.jobs.plain_processes import has_no_containers, host_addresses, ignored_image, image_warnings
 from node.api.schema.documents import InstanceDocument, ServiceDocument
 from node.api.schema.job_schema import JobBody, body_field, job_spec
 from node.api.schema.partial_spec import changed_spec, fields_of
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import RemoveService, RollBackService, ScaleService, ServiceEvent
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import JobWarning
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
 from scheduler.services.projects import project_of
-from scheduler.settings.privilege import as_users_may
+from scheduler.settings.privilege import clamp_priority
 
 NAME_LENGTH_MAX = 100
 NAMED_MAX = 10
@@ -55,14 +55,14 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: int = 0
 
 
-_TO_THE_ONE_BEFORE = RollBackBody()
+_TO_PREVIOUS_VERSION = RollBackBody()
 _PLAN = Parameter("plan", YES, "report what would happen, without changing anything")
 
 
 @route("GET /v1/services", OWNER)
 async def list_services(context: RequestContext) -> list[ServiceDocument]:
     """List the caller's services, or those of `owner`. Operators see all."""
-    owner = context.owner_listed()
+    owner = context.owner_filter()
     services = context.services.services
     return [document(context, view) for view in services.all_of(owner)] if owner is not None else []
 
@@ -74,78 +74,85 @@ async def list_services(context: RequestContext) -> list[ServiceDocument]:
         "revision", "integer", "the last revision that the caller has seen. The response waits for a newer one", 1 << 62
     ),
     WAIT,
-    answers=(Answer(ServiceDocument),),
+    responses=(ResponseType(ServiceDocument),),
 )
 async def show(context: RequestContext) -> Any:
     """Show a service. With wait_s the answer comes once there is news since `revision`, or the time is over."""
     wait_s, services, key = context.wait_s(), context.services.services, _key(context)
     revision = context.integer("revision")
 
-    async def answer() -> ServiceDocument:
+    async def handle_locally() -> ServiceDocument:
         if not wait_s:
-            return document(context, _with_silence(context, services.show(key)))
+            return document(context, _mark_suspect_nodes(context, services.show(key)))
         with context.services.long_polls.by(context.principal.name):
-            return document(context, _with_silence(context, await services.wait(key, revision, wait_s)))
+            return document(context, _mark_suspect_nodes(context, await services.wait(key, revision, wait_s)))
 
-    return await at_keeper(context, key, answer, wait_s, alone=True)
+    return await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
 
 
-@route("PUT /v1/services/{name}", OF_USER, _PLAN, answers=(Answer(ServiceDocument),))
-@route("PATCH /v1/services/{name}", OF_USER, _PLAN, answers=(Answer(ServiceDocument),))
+@route("PUT /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
+@route("PATCH /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
 async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     """Have a service run this from now on; `?plan=1` only says what would happen.
 
     PATCH: likewise, but what the body leaves out stays as it is.
     """
-    content, plan, keeps = await context.body(), context.flag("plan"), context.request.method == "PATCH"
+    content, plan, is_patch = await context.body(), context.flag("plan"), context.request.method == "PATCH"
     spec, services = job_spec(body, "", b"\\u" in content), context.services.services
-    key = _key(context, spec.image) if keeps and not project_of(spec) else _key_to_deploy(context, spec)
+    key = _key(context, spec.image) if is_patch and not project_of(spec) else _key_to_deploy(context, spec)
     context.services.check_notify(spec, context.principal.account is not None or context.principal.operator)
 
-    async def answer() -> ServiceDocument:
+    async def handle_locally() -> ServiceDocument:
         owner, _, name = key.rpartition("/")
-        me = context.principal
-        old = services.spec_of(key) if keeps else None
-        whole, not_taken = changed_spec(old, spec, fields_of(content)) if old is not None else spec, list[JobWarning]()
-        if not me.operator:
-            require_own_homes(context.services, me.name, whole, old.files.volumes if old is not None else ())
-            whole, not_taken = as_users_may(whole, max(0, old.priority - old.queueing.nice) if old is not None else 0)
+        caller = context.principal
+        old = services.spec_of(key) if is_patch else None
+        full_spec, permission_warnings = (
+            changed_spec(old, spec, fields_of(content)) if old is not None else spec,
+            list[JobWarning](),
+        )
+        if not caller.operator:
+            check_home_directories(
+                context.services, caller.name, full_spec, old.files.volumes if old is not None else ()
+            )
+            full_spec, permission_warnings = clamp_priority(
+                full_spec, max(0, old.priority - old.queueing.nice) if old is not None else 0
+            )
         try:
             view = await services.deploy(
-                owner, name, whole, body.replicas, body.at_once, plan=plan, operator=me.operator, by=me.name
+                owner, name, full_spec, body.replicas, body.at_once, plan=plan, operator=caller.operator, by=caller.name
             )
         except InvalidSpec as error:
             raise InvalidValue(body_field(error.field), error.value, f"{error.expected}") from None
-        warnings = [*view.warnings, *not_taken, *image_warnings(context.services, [whole])]
+        warnings = [*view.warnings, *permission_warnings, *image_warnings(context.services, [full_spec])]
         return msgspec.structs.replace(document(context, view), warnings=list(map(str, warnings)) or msgspec.UNSET)
 
-    return await at_keeper(context, key, answer, specs=(spec,))
+    return await at_controller(context, key, handle_locally, specs=(spec,))
 
 
-@route("DELETE /v1/services/{name}", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+@route("DELETE /v1/services/{name}", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def remove(context: RequestContext) -> Any:
     """End all instances of a service, and forget it."""
-    return await _steer(context, RemoveService)
+    return await _apply_on_controller(context, RemoveService)
 
 
-@route("POST /v1/services/{name}/scale", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+@route("POST /v1/services/{name}/scale", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Have so many instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
-    return await _steer(context, lambda key, by: ScaleService(key, body.replicas, by))
+    return await _apply_on_controller(context, lambda key, by: ScaleService(key, body.replicas, by))
 
 
-@route("POST /v1/services/{name}/restart", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+@route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def restart(context: RequestContext) -> Any:
     """Have new instances of what a service runs, as carefully as of any new version."""
-    return await _steer(context, context.services.services.restart_of)
+    return await _apply_on_controller(context, context.services.services.restart_event)
 
 
-@route("POST /v1/services/{name}/rollback", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
-async def roll_back(context: RequestContext, body: RollBackBody = _TO_THE_ONE_BEFORE) -> Any:
+@route("POST /v1/services/{name}/rollback", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
+async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> Any:
     """Have a service run the version before again, or a given one."""
-    return await _steer(context, lambda key, by: RollBackService(key, body.version, by))
+    return await _apply_on_controller(context, lambda key, by: RollBackService(key, body.version, by))
 
 
 def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
@@ -155,13 +162,13 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     publish = spec.networking.publish if spec is not None else ()
     nodes = (each.node for each in view.instances)
     warnings = ignored_image(context.services, spec, nodes) if spec is not None else []
-    of_service = {
+    service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
     }
-    return shown(
+    return to_document(
         ServiceDocument,
         view,
-        **of_service,
+        **service_fields,
         address=context.services.services.address_of(service.key),
         ready=sum(each.ready and each.version == service.version for each in view.instances),
         image=spec.image if spec is not None else "",
@@ -180,26 +187,26 @@ def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
     services, addresses = context.services, list(view.addresses)
     if not addresses and view.state is State.RUNNING and has_no_containers(services, view.node):
         addresses = host_addresses(services, view.node)
-    return shown(InstanceDocument, view, reason=view.why, addresses=addresses)
+    return to_document(InstanceDocument, view, reason=view.why, addresses=addresses)
 
 
-def _with_silence(context: RequestContext, view: ServiceView) -> ServiceView:
+def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceView:
     """Say which instances are on nodes that gossip suspects: seconds pass until these count as lost, or answer."""
-    state, why = context.services.member_state, "its node is not responding"
+    state, reason = context.services.member_state, "its node is not responding"
     instances = (
-        msgspec.structs.replace(each, why=why) if state(each.node) == "suspect" else each for each in view.instances
+        msgspec.structs.replace(each, why=reason) if state(each.node) == "suspect" else each for each in view.instances
     )
     return msgspec.structs.replace(view, instances=tuple(instances))
 
 
-async def _steer(context: RequestContext, order: Callable[[str, str], ServiceEvent]) -> Any:
+async def _apply_on_controller(context: RequestContext, make_event: Callable[[str, str], ServiceEvent]) -> Any:
     """Have the keeper carry out the order that is made of the service's key and the caller's name."""
     key = _key(context)
 
-    async def answer() -> ServiceDocument:
-        return document(context, await context.services.jobs.ask(order(key, context.principal.name)))
+    async def handle_locally() -> ServiceDocument:
+        return document(context, await context.services.jobs.request(make_event(key, context.principal.name)))
 
-    return await at_keeper(context, key, answer)
+    return await at_controller(context, key, handle_locally)
 
 
 def _key(context: RequestContext, image: str = "") -> str:
@@ -207,20 +214,24 @@ def _key(context: RequestContext, image: str = "") -> str:
 
     A project's service is meant by its short name only if it runs `image`, where that is given.
     """
-    owner, name = named(context)
-    meant = [name] if context.forwarded else context.services.services.machine.service_names_meant(owner, name, image)
-    if len(meant) > 1:
-        raise InvalidValue("name", name, f"The name is ambiguous. Include the project: {first_of(meant, NAMED_MAX)}.")
-    return service_key(owner, *(meant or [name]))
+    owner, name = owner_and_name(context)
+    matches = (
+        [name] if context.forwarded else context.services.services.machine.matching_service_names(owner, name, image)
+    )
+    if len(matches) > 1:
+        raise InvalidValue(
+            "name", name, f"The name is ambiguous. Include the project: {abbreviate_list(matches, NAMED_MAX)}."
+        )
+    return service_key(owner, *(matches or [name]))
 
 
 def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:
     """Return the key of the service to deploy, in the project that its labels name."""
-    owner, name = named(context)
+    owner, name = owner_and_name(context)
     return service_key(
         owner, name if context.forwarded else context.services.services.machine.service_to_deploy(owner, name, spec)
     )
 
 
-def named(context: RequestContext) -> tuple[str, str]:
+def owner_and_name(context: RequestContext) -> tuple[str, str]:
     return context.owner_named(), context.path("name")[:NAME_LENGTH_MAX]

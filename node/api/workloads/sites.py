@@ -15,16 +15,16 @@ from starlette.responses import Response
 
 from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import MISSING, Answer, route
-from node.api.jobs.home_directories import is_own
+from node.api.framework.routes import MISSING, ResponseType, route
+from node.api.jobs.home_directories import is_users_directory
 from node.api.schema.documents import SiteDocument
-from node.api.schema.render import shown
+from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotPermitted, UnknownSite
 from node.base.security.tokens import Role
 from node.gateway.proxy.site_builder import build_site
 from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
 from scheduler.model.site import SiteView
-from scheduler.sites.hosts import FRONT_END, declared
+from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
 if TYPE_CHECKING:
     from node.gateway.sites.directory import SiteDirectory
@@ -61,36 +61,42 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
     cron_every: str = ""
 
 
-@route("POST /v1/sites", WAIT, ASLEEP, answers=(Answer(SiteDocument), Answer(SiteDocument, 201)), door=True)
+@route(
+    "POST /v1/sites", WAIT, ASLEEP, responses=(ResponseType(SiteDocument), ResponseType(SiteDocument, 201)), door=True
+)
 async def want(context: RequestContext, body: SiteRequest) -> Response:
     """Make a site or change it, and wake it. With wait_s the answer comes once it is awake or the time is over."""
     wait_s, asleep, sites = context.wait_s(), context.flag("asleep"), context.services.sites
     check(body)
     if asleep and wait_s:
         context.refuse("wait_s", because="a site that stays asleep has no start to wait for")
-    if not _for_all(context) and body.user != context.principal.name:
+    if not _can_access_all_sites(context) and body.user != context.principal.name:
         raise NotPermitted(
             "Only operators and reverse proxies can create sites for other users. "
-            f"You are authenticated as {_me(context)}."
+            f"You are authenticated as {_caller_name(context)}."
         )
-    strangers = body.home and not is_own(body.home, body.user)
-    if strangers and not _for_all(context) and not context.services.homes_by_owner:
+    is_foreign_home = body.home and not is_users_directory(body.home, body.user)
+    if is_foreign_home and not _can_access_all_sites(context) and not context.services.homes_by_owner:
         raise InvalidValue("home", body.home, f"Use one of your own directories, such as pool/{body.user}/home.")
-    word = FRONT_END if context.principal.role is Role.DOOR else time.time() * (-1 if context.principal.operator else 1)
-    site = declared(build_site(body, context.services.applications), word)
-    known = await _known(sites, body.backend)
-    with context.services.long_polls.by(_me(context)):
-        view = document(await (sites.define(site) if asleep else sites.want(site, wait_s)))
+    declaration = (
+        REVERSE_PROXY
+        if context.principal.role is Role.DOOR
+        else time.time() * (-1 if context.principal.operator else 1)
+    )
+    site = with_declared_hosts(build_site(body, context.services.applications), declaration)
+    known = await _find_site(sites, body.backend)
+    with context.services.long_polls.by(_caller_name(context)):
+        view = document(await (sites.define(site) if asleep else sites.ensure_awake(site, wait_s)))
     return Response(msgspec.json.encode(view), 200 if known else 201, media_type="application/json")
 
 
 @route("GET /v1/sites", OWNER, headers=MISSING, door=True)
 async def list_sites(context: RequestContext) -> list[SiteDocument]:
     """List the sites of all keepers that answer in time. The others are named in a header."""
-    owner = context.owner_listed(sees_all=_for_all(context))
+    owner = context.owner_filter(sees_all=_can_access_all_sites(context))
     if owner is None:
         return []
-    views, missing = await context.services.sites.all_of(owner)
+    views, missing = await context.services.sites.list_sites(owner)
     context.missing += missing
     return list(map(document, views))
 
@@ -104,19 +110,19 @@ async def show(context: RequestContext) -> SiteDocument:
 @route("DELETE /v1/sites/{key}", door=True)
 async def remove(context: RequestContext) -> SiteDocument:
     """End a site's container, and forget the site."""
-    return await _steer(context, lambda sites, key: sites.drop(key))
+    return await _apply_action(context, lambda sites, key: sites.drop(key))
 
 
 @route("POST /v1/sites/{key}/sleep")
 async def sleep(context: RequestContext) -> SiteDocument:
     """End a site's container now. The next request starts it again."""
-    return await _steer(context, lambda sites, key: sites.sleep(key))
+    return await _apply_action(context, lambda sites, key: sites.sleep(key))
 
 
 @route("POST /v1/sites/{key}/restart")
 async def restart(context: RequestContext) -> SiteDocument:
     """Have a new container take the place of a site's without a gap, with its image as it is now. A frozen one ends."""
-    return await _steer(context, lambda sites, key: sites.restart(key))
+    return await _apply_action(context, lambda sites, key: sites.restart(key))
 
 
 @route("POST /v1/sites/{key}/wake", WAIT, door=True)
@@ -124,7 +130,7 @@ async def wake(context: RequestContext) -> SiteDocument:
     """Start or thaw a site's container. With wait_s the answer comes once it is awake or the time is over."""
     wait_s = context.wait_s()
     view = await _visible(context)
-    with context.services.long_polls.by(_me(context)):
+    with context.services.long_polls.by(_caller_name(context)):
         return document(await context.services.sites.wake(view.key, wait_s))
 
 
@@ -132,49 +138,51 @@ async def wake(context: RequestContext) -> SiteDocument:
 async def busy(context: RequestContext, body: Busy) -> SiteDocument:
     """Count a site as used for a while."""
     for_s = busy_s(body)
-    return await _steer(context, lambda sites, key: sites.busy(key, for_s))
+    return await _apply_action(context, lambda sites, key: sites.busy(key, for_s))
 
 
 @route("GET /v1/applications", door=True)
 async def applications(context: RequestContext) -> list[ApplicationDocument]:
     """List the applications in this node's catalogue."""
     known = ((name, context.services.applications.get(name)) for name in context.services.applications.names())
-    return [shown(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in known]
+    return [to_document(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in known]
 
 
 def document(view: SiteView) -> SiteDocument:
     times = {"retry_s": round(view.retry_s, 3), "idle_for_s": round(view.idle_for_s, 3)}
-    return shown(SiteDocument, view, job=view.job or None, **times)
+    return to_document(SiteDocument, view, job=view.job or None, **times)
 
 
-async def _steer(context: RequestContext, act: Callable[[SiteDirectory, str], Awaitable[SiteView]]) -> SiteDocument:
+async def _apply_action(
+    context: RequestContext, action: Callable[[SiteDirectory, str], Awaitable[SiteView]]
+) -> SiteDocument:
     if context.principal.role is Role.DOOR:
         raise NotPermitted("A token with the role `door` can only create, view and wake sites.")
     view = await _visible(context)
-    return document(await act(context.services.sites, view.key))
+    return document(await action(context.services.sites, view.key))
 
 
 async def _visible(context: RequestContext) -> SiteView:
     """Return the site in the path; UnknownSite unless it is there and the caller's to see."""
     key = context.path("key")
     if len(key) <= KEY_LENGTH_MAX:
-        view = await _known(context.services.sites, key)
-        if view is not None and (view.owner == _me(context) or _for_all(context)):
+        view = await _find_site(context.services.sites, key)
+        if view is not None and (view.owner == _caller_name(context) or _can_access_all_sites(context)):
             return view
     # One text for both: a foreign site must look like none.
     raise UnknownSite(f"Site {key[:KEY_LENGTH_MAX]} not found.")
 
 
-async def _known(sites: SiteDirectory, key: str) -> SiteView | None:
+async def _find_site(sites: SiteDirectory, key: str) -> SiteView | None:
     try:
         return await sites.show(key)
     except UnknownSite:
         return None
 
 
-def _me(context: RequestContext) -> str:
+def _caller_name(context: RequestContext) -> str:
     return context.principal.name
 
 
-def _for_all(context: RequestContext) -> bool:
+def _can_access_all_sites(context: RequestContext) -> bool:
     return context.principal.operator or context.principal.role is Role.DOOR

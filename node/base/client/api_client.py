@@ -15,7 +15,7 @@ import socket
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from node.base.client.http_connection import BadAnswer, Connection, Response
+from node.base.client.http_connection import BadResponse, Connection, Response
 from node.base.client.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue, NoAgent
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 60.0
-ANSWER_BYTES_MAX = 256 * 1024 * 1024
+RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
 JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
 
-Said = str | int | float | None
+QueryValue = str | int | float | None
 
 
 class AgentAddress(NamedTuple):
@@ -44,7 +44,7 @@ class AgentAddress(NamedTuple):
     tls: bool = False
 
 
-class Answer(NamedTuple):
+class ApiResponse(NamedTuple):
     status: int
     headers: Mapping[str, str]  # names in lower case
     body: bytes
@@ -85,37 +85,37 @@ def parse_address(text: str) -> AgentAddress:
 
 def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
     if address.socket_path:
-        connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connected.settimeout(CONNECT_TIMEOUT_S)
-            connected.connect(address.socket_path)
+            sock.settimeout(CONNECT_TIMEOUT_S)
+            sock.connect(address.socket_path)
         except OSError:
-            connected.close()
+            sock.close()
             raise
-        return connected
-    connected = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
-    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+    sock = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if not address.tls:
-        return connected
+        return sock
     try:
-        return _trusted(ca_file).wrap_socket(connected, server_hostname=address.host)
+        return _tls_context(ca_file).wrap_socket(sock, server_hostname=address.host)
     except OSError:
-        connected.close()
+        sock.close()
         raise
 
 
-def _trusted(ca_file: str | None) -> ssl.SSLContext:
+def _tls_context(ca_file: str | None) -> ssl.SSLContext:
     """Return a TLS context that trusts a file's authorities, else this host's. Raises InvalidValue."""
     import ssl
 
-    from node.base.http.trust import trusting
+    from node.base.http.trust import client_tls_context
 
     try:
-        return trusting(ca_file)
+        return client_tls_context(ca_file)
     except OSError as error:
-        why = "contains no certificates" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
+        reason = "contains no certificates" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
         raise InvalidValue(
-            "ca-file", ca_file, f"The file {why}. Use a PEM file with the CA certificates to trust."
+            "ca-file", ca_file, f"The file {reason}. Use a PEM file with the CA certificates to trust."
         ) from None
 
 
@@ -126,46 +126,46 @@ class Agents:
     """
 
     def __init__(
-        self, places: Iterable[AgentAddress], token: str | None, ca_file: str | None = None, advice: str = ""
+        self, addresses: Iterable[AgentAddress], token: str | None, ca_file: str | None = None, advice: str = ""
     ) -> None:
-        self.places = tuple(places)
+        self.addresses = tuple(addresses)
         self._advice = advice
         self._ca_file = ca_file
         self._token = token and token.strip()  # a token read from a file often ends in a newline
 
-    def showing(self, token: str) -> Agents:
+    def with_token(self, token: str) -> Agents:
         """Return the same addresses with another token."""
-        return Agents(self.places, token, self._ca_file, self._advice)
+        return Agents(self.addresses, token, self._ca_file, self._advice)
 
     # A body goes as JSON. `query`: parameters; those that are None are left out.
 
-    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Said) -> Answer:
+    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: QueryValue) -> ApiResponse:
         return self._request("GET", target(path, query), None, read_timeout_s, {})
 
-    def post(self, path: str, body: Any, **query: Said) -> Answer:
+    def post(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
         return self.request("POST", target(path, query), body)
 
-    def put(self, path: str, body: Any, **query: Said) -> Answer:
+    def put(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
         return self.request("PUT", target(path, query), body)
 
-    def patch(self, path: str, body: Any, **query: Said) -> Answer:
+    def patch(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
         return self.request("PATCH", target(path, query), body)
 
-    def delete(self, path: str, **query: Said) -> Answer:
+    def delete(self, path: str, **query: QueryValue) -> ApiResponse:
         return self.request("DELETE", target(path, query))
 
-    def request(self, method: str, path: str, body: Any = None) -> Answer:
+    def request(self, method: str, path: str, body: Any = None) -> ApiResponse:
         content, headers = (None, {}) if body is None else (encode_body(body), JSON)
         return self._request(method, path, content, READ_TIMEOUT_S, headers)
 
-    def post_bytes(self, path: str, body: bytes, **query: Said) -> Answer:
+    def post_bytes(self, path: str, body: bytes, **query: QueryValue) -> ApiResponse:
         return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
 
-    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
+    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
         """Send a body of unknown length as it comes (chunked)."""
         return self._request("PUT", path, chunks, read_timeout_s, BYTES)
 
-    def get_stream(self, path: str, read_timeout_s: float, **query: Said) -> Iterator[bytes]:
+    def get_stream(self, path: str, read_timeout_s: float, **query: QueryValue) -> Iterator[bytes]:
         """The body in pieces of at most CHUNK_BYTES. Raises ApiProblem before the first piece."""
         yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
 
@@ -179,32 +179,34 @@ class Agents:
         connection, response, label = self._send(method, path, body, read_timeout_s, headers)
         try:
             if response.status >= 400:
-                raise _refusal(response.status, response.read(ANSWER_BYTES_MAX))
-            while chunk := response.piece(CHUNK_BYTES):
+                raise _problem(response.status, response.read(RESPONSE_BYTES_MAX))
+            while chunk := response.read_some(CHUNK_BYTES):
                 yield chunk
-        except (OSError, BadAnswer) as error:
-            raise AgentUnreachable(label, f"the connection was lost ({_reason(error)})") from error
+        except (OSError, BadResponse) as error:
+            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
         finally:
             connection.close()
 
-    def _request(self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]) -> Answer:
+    def _request(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> ApiResponse:
         connection, response, label = self._send(method, path, body, read_timeout_s, headers)
         try:
-            data = response.read(ANSWER_BYTES_MAX)
-        except (OSError, BadAnswer) as error:
-            raise AgentUnreachable(label, f"the connection was lost ({_reason(error)})") from error
+            data = response.read(RESPONSE_BYTES_MAX)
+        except (OSError, BadResponse) as error:
+            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
         finally:
             connection.close()
         if response.status >= 400:
-            raise _refusal(response.status, data)
-        return Answer(response.status, response.fields, data)
+            raise _problem(response.status, data)
+        return ApiResponse(response.status, response.fields, data)
 
     def _send(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
     ) -> tuple[Connection, Response, str]:
-        connected, address = self._open()
-        connected.settimeout(read_timeout_s)
-        connection = Connection(connected)
+        sock, address = self._open()
+        sock.settimeout(read_timeout_s)
+        connection = Connection(sock)
         if self._token:
             headers = {**headers, "Authorization": f"Bearer {self._token}"}
         if address.host:
@@ -212,69 +214,71 @@ class Agents:
             headers = {"Host": f"{host}:{address.port}", **headers}
         try:
             connection.request(method, path, body, headers)
-            return connection, connection.answer(), address.label
+            return connection, connection.read_response(), address.label
         except TimeoutError as error:
             connection.close()
             raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s") from error
-        except (OSError, BadAnswer) as error:
+        except (OSError, BadResponse) as error:
             connection.close()
-            raise AgentUnreachable(address.label, f"the connection was lost ({_reason(error)})") from error
+            raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
         except BaseException:
             connection.close()
             raise
 
     def _open(self) -> tuple[socket.socket, AgentAddress]:
         failure: OSError | None = None
-        for address in self.places:
+        for address in self.addresses:
             try:
                 return _connect(address, self._ca_file), address
             except OSError as error:
                 failure = error
-        labels = [address.label for address in self.places]
+        labels = [address.label for address in self.addresses]
         tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
-        why = _reason(failure) if failure else "no address is configured"
-        raise NoAgent(tried, f"{why}; {self._advice}" if self._advice else why)
+        reason = _describe_error(failure) if failure else "no address is configured"
+        raise NoAgent(tried, f"{reason}; {self._advice}" if self._advice else reason)
 
 
-def lines_of(pieces: Iterable[bytes]) -> Iterator[str]:
+def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:
     """Yield the whole lines of an answer that comes in pieces."""
     rest = b""
-    for piece in pieces:
-        *lines, rest = (rest + piece).split(b"\n")
+    for chunk in chunks:
+        *lines, rest = (rest + chunk).split(b"\n")
         yield from (line.decode() for line in lines)
 
 
-def target(path: str, query: Mapping[str, Said]) -> str:
-    said = {name: str(value) for name, value in query.items() if value is not None}
-    if not said:
+def target(path: str, query: Mapping[str, QueryValue]) -> str:
+    parameters = {name: str(value) for name, value in query.items() if value is not None}
+    if not parameters:
         return path
     from urllib.parse import quote
 
-    return path + "?" + "&".join(f"{name}={quote(value, safe='')}" for name, value in said.items())
+    return path + "?" + "&".join(f"{name}={quote(value, safe='')}" for name, value in parameters.items())
 
 
-def _refusal(status: int, body: bytes) -> ApiProblem:
+def _problem(status: int, body: bytes) -> ApiProblem:
     try:
         document = json.loads(body)
     except ValueError:
         document = None
     if not isinstance(document, dict):
-        document = {"title": _phrase(status)}
+        document = {"title": _status_phrase(status)}
     return ApiProblem(status, document)
 
 
-def _phrase(status: int) -> str:
+def _status_phrase(status: int) -> str:
     from http import HTTPStatus
 
     return HTTPStatus(status).phrase if status in set(HTTPStatus) else f"HTTP status {status}"
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describe an error in words. TLS errors are recognised by their fields, because importing ssl takes long."""
     if isinstance(error, FileNotFoundError):
         return "no such socket"
-    if distrust := getattr(error, "verify_message", ""):
-        return f"its certificate is not trusted ({distrust}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
+    if verify_message := getattr(error, "verify_message", ""):
+        return (
+            f"its certificate is not trusted ({verify_message}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
+        )
     if getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
         return "it does not use TLS. Use http:// in the address"
     if isinstance(error, OSError) and error.strerror:

@@ -11,31 +11,31 @@ from node.base.errors import ClientError
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents
 
-MOVES_S_MAX = 120.0
-LOOK_S = 0.5
+MIGRATION_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.5
 
 
-class StillMoving(ClientError):
+class MigrationTimeout(ClientError):
     """It was ordered, and records are still on their way."""
 
 
-def order(
-    agents: Agents, *, protected: bool, hosts: Sequence[str] = (), meanwhile: Callable[[], None] = lambda: None
+def set_high_availability(
+    agents: Agents, *, protected: bool, hosts: Sequence[str] = (), on_poll: Callable[[], None] = lambda: None
 ) -> Any:
     """Order it, and return what `GET /v1/cluster` says once all records are where they belong. ClientError.
 
     `meanwhile` is called again and again; what it raises ends the wait.
     """
     agents.post("/v1/cluster/protection", {"protected": protected, "hosts": list(hosts)})
-    deadline_s = time.monotonic() + MOVES_S_MAX
+    deadline_s = time.monotonic() + MIGRATION_TIMEOUT_S
     while True:
-        told = agents.get("/v1/cluster").json()
-        if told["protected"] == protected and not told["moving"]:
-            return told
+        status = agents.get("/v1/cluster").json()
+        if status["protected"] == protected and not status["moving"]:
+            return status
         if time.monotonic() > deadline_s:
-            raise StillMoving(
-                f"The job records of {', '.join(told['moving'])} are still being migrated. "
+            raise MigrationTimeout(
+                f"The job records of {', '.join(status['moving'])} are still being migrated. "
                 "Run `fofoca cluster` to check the progress."
             )
-        meanwhile()
-        time.sleep(LOOK_S)
+        on_poll()
+        time.sleep(POLL_INTERVAL_S)

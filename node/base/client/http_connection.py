@@ -20,16 +20,16 @@ HEAD_BYTES_MAX = 64 * 1024
 READ_BYTES = 1 << 18
 
 
-class BadAnswer(Exception):
+class BadResponse(Exception):
     """The answer is not HTTP, or is cut off; the text says why."""
 
 
 class Connection:
     """A connection for a single request."""
 
-    def __init__(self, connected: socket) -> None:
-        self._socket = connected
-        self._received = _Received(connected)
+    def __init__(self, sock: socket) -> None:
+        self._socket = sock
+        self._reader = _SocketReader(sock)
 
     def request(
         self, method: str, target: str, body: bytes | Iterable[bytes] | None, fields: Mapping[str, str]
@@ -39,117 +39,121 @@ class Connection:
         An agent that refuses a large body answers early and closes the connection. Its answer says more than the broken
         pipe, so that is not reported.
         """
-        sent = {"Host": "agent", "Connection": "close", **fields}
-        whole = body or b"" if body is None or isinstance(body, bytes) else None
-        if whole is None:
-            sent["Transfer-Encoding"] = "chunked"
-        elif whole or method != "GET":
-            sent["Content-Length"] = str(len(whole))
-        head = "".join((f"{method} {target} HTTP/1.1\r\n", *(f"{name}: {value}\r\n" for name, value in sent.items())))
+        headers = {"Host": "agent", "Connection": "close", **fields}
+        content = body or b"" if body is None or isinstance(body, bytes) else None
+        if content is None:
+            headers["Transfer-Encoding"] = "chunked"
+        elif content or method != "GET":
+            headers["Content-Length"] = str(len(content))
+        head = "".join(
+            (f"{method} {target} HTTP/1.1\r\n", *(f"{name}: {value}\r\n" for name, value in headers.items()))
+        )
         with suppress(BrokenPipeError, ConnectionResetError):
-            self._socket.sendall(head.encode("ascii") + b"\r\n" + (whole or b""))
-            if whole is not None:
+            self._socket.sendall(head.encode("ascii") + b"\r\n" + (content or b""))
+            if content is not None:
                 return
-            for piece in cast(Iterable[bytes], body):
-                if piece:
-                    self._socket.sendall(b"%x\r\n%b\r\n" % (len(piece), piece))
+            for chunk in cast(Iterable[bytes], body):
+                if chunk:
+                    self._socket.sendall(b"%x\r\n%b\r\n" % (len(chunk), chunk))
             self._socket.sendall(b"0\r\n\r\n")
 
-    def answer(self) -> Response:
+    def read_response(self) -> Response:
         """Return the answer, its body unread. Raises OSError, BadAnswer."""
         while True:
-            status, fields = _head(self._received)
+            status, fields = _read_head(self._reader)
             if status >= 200:
-                return Response(status, fields, self._received)
+                return Response(status, fields, self._reader)
 
     def close(self) -> None:
         self._socket.close()
 
 
-class _Received:
+class _SocketReader:
     """What comes over a socket, by lines and by pieces."""
 
-    def __init__(self, connected: socket) -> None:
-        self._socket = connected
-        self._held = b""
+    def __init__(self, sock: socket) -> None:
+        self._socket = sock
+        self._buffer = b""
 
-    def line(self) -> bytes:
+    def read_line(self) -> bytes:
         """Return the next line without its end."""
-        while b"\n" not in self._held and len(self._held) < HEAD_BYTES_MAX and (came := self._socket.recv(READ_BYTES)):
-            self._held += came
-        line, _, self._held = self._held.partition(b"\n")
-        return line.rstrip(b"\r")
+        while (
+            b"\n" not in self._buffer and len(self._buffer) < HEAD_BYTES_MAX and (data := self._socket.recv(READ_BYTES))
+        ):
+            self._buffer += data
+        read_line, _, self._buffer = self._buffer.partition(b"\n")
+        return read_line.rstrip(b"\r")
 
-    def piece(self, bytes_max: int) -> bytes:
+    def read_some(self, bytes_max: int) -> bytes:
         """Return some bytes, none at the end."""
-        held = self._held or self._socket.recv(min(bytes_max, READ_BYTES))
-        piece, self._held = held[:bytes_max], held[bytes_max:]
-        return piece
+        data = self._buffer or self._socket.recv(min(bytes_max, READ_BYTES))
+        read_some, self._buffer = data[:bytes_max], data[bytes_max:]
+        return read_some
 
 
 class Response:
     """An answer; `fields` by their names in small letters."""
 
-    def __init__(self, status: int, fields: Mapping[str, str], received: _Received) -> None:
+    def __init__(self, status: int, fields: Mapping[str, str], reader: _SocketReader) -> None:
         self.status = status
         self.fields = fields
-        self._received = received
+        self._reader = reader
         self._chunked = fields.get("transfer-encoding", "").lower() == "chunked"
         length = fields.get("content-length", "")
         if length and not length.isdigit():
-            raise BadAnswer("the response has an invalid Content-Length")
-        self._left = 0 if self._chunked else int(length) if length else None
-        self._ended = status in (204, 304)
+            raise BadResponse("the response has an invalid Content-Length")
+        self._remaining = 0 if self._chunked else int(length) if length else None
+        self._finished = status in (204, 304)
 
     def read(self, bytes_max: int) -> bytes:
         """Return the whole body; BadAnswer for one that is larger or breaks off."""
-        pieces, size = [], 0
-        while piece := self.piece(1 << 20):
-            pieces.append(piece)
-            size += len(piece)
+        chunks, size = [], 0
+        while read_some := self.read_some(1 << 20):
+            chunks.append(read_some)
+            size += len(read_some)
             if size > bytes_max:
-                raise BadAnswer(f"the response is larger than {bytes_max >> 20} MiB")
-        return b"".join(pieces)
+                raise BadResponse(f"the response is larger than {bytes_max >> 20} MiB")
+        return b"".join(chunks)
 
-    def piece(self, bytes_max: int) -> bytes:
+    def read_some(self, bytes_max: int) -> bytes:
         """Return the next bytes of the body, b"" at its end."""
-        if self._chunked and not self._left and not self._ended:
-            self._left = self._next_chunk()
-        if self._ended or self._left == 0:
+        if self._chunked and not self._remaining and not self._finished:
+            self._remaining = self._next_chunk()
+        if self._finished or self._remaining == 0:
             return b""
-        piece = self._received.piece(bytes_max if self._left is None else min(bytes_max, self._left))
-        if self._left is not None:
-            if not piece:
-                raise BadAnswer("the response is truncated")
-            self._left -= len(piece)
-            if self._chunked and not self._left:
-                self._received.line()
-        return piece
+        read_some = self._reader.read_some(bytes_max if self._remaining is None else min(bytes_max, self._remaining))
+        if self._remaining is not None:
+            if not read_some:
+                raise BadResponse("the response is truncated")
+            self._remaining -= len(read_some)
+            if self._chunked and not self._remaining:
+                self._reader.read_line()
+        return read_some
 
     def _next_chunk(self) -> int:
-        line = self._received.line()
+        line = self._reader.read_line()
         try:
             size = int(line.split(b";")[0], 16)
         except ValueError:
-            raise BadAnswer("the response has an invalid chunk size") from None
+            raise BadResponse("the response has an invalid chunk size") from None
         if not size:
-            self._ended = True
-            while self._received.line():
+            self._finished = True
+            while self._reader.read_line():
                 pass
         return size
 
 
-def _head(received: _Received) -> tuple[int, dict[str, str]]:
-    words = received.line().decode("latin-1").split(" ", 2)
+def _read_head(reader: _SocketReader) -> tuple[int, dict[str, str]]:
+    words = reader.read_line().decode("latin-1").split(" ", 2)
     if not words[0].startswith("HTTP/1.") or len(words) < 2 or not words[1].isdigit():
-        raise BadAnswer(
+        raise BadResponse(
             "the response is not HTTP" if words != [""] else "the server closed the connection without a response"
         )
     fields, size = {}, 0
-    while line := received.line():
+    while line := reader.read_line():
         name, _, value = line.decode("latin-1").partition(":")
         fields[name.strip().lower()] = value.strip()
         size += len(line)
         if size > HEAD_BYTES_MAX:
-            raise BadAnswer("the response header is too long")
+            raise BadResponse("the response header is too long")
     return int(words[1]), fields

@@ -15,28 +15,28 @@ def encode_body(body: Any) -> bytes:
     try:
         return json.dumps(body, ensure_ascii=False).encode()
     except UnicodeEncodeError:
-        field, text = next(_no_texts(body, "body"))
-        raise InvalidValue(field, readable(text), "The value must be UTF-8 text.") from None
+        field, text = next(_invalid_strings(body, "body"))
+        raise InvalidValue(field, escape_invalid_bytes(text), "The value must be UTF-8 text.") from None
 
 
-def is_text(text: str) -> bool:
+def is_utf8(text: str) -> bool:
     """Whether an argument was UTF-8: Python keeps other bytes as surrogates."""
-    return not any("\ud800" <= letter <= "\udfff" for letter in text)
+    return not any("\ud800" <= char <= "\udfff" for char in text)
 
 
-def readable(text: str) -> str:
+def escape_invalid_bytes(text: str) -> str:
     """Return an argument with its foreign bytes as `\\xff`."""
     return os.fsencode(text).decode("utf-8", "backslashreplace")
 
 
-def _no_texts(value: Any, field: str) -> Iterator[tuple[str, str]]:
+def _invalid_strings(value: Any, field: str) -> Iterator[tuple[str, str]]:
     """Yield the strings that are not UTF-8, each with the name of its field."""
-    if isinstance(value, str) and not is_text(value):
+    if isinstance(value, str) and not is_utf8(value):
         yield field, value
     elif isinstance(value, dict):
-        for name, each in value.items():
-            yield from _no_texts(name, field)
-            yield from _no_texts(each, name)
+        for name, item in value.items():
+            yield from _invalid_strings(name, field)
+            yield from _invalid_strings(item, name)
     elif isinstance(value, list | tuple):
-        for each in value:
-            yield from _no_texts(each, field)
+        for item in value:
+            yield from _invalid_strings(item, field)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from node.base.config.api import ApiSection
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.base.config.host import USERS_SOCKET, HostSection
 from node.base.config.ledger import LedgerSection
 from node.base.config.limits import LimitsSection
@@ -63,7 +63,7 @@ class AgentConfig:
     notify: NotifySection = field(default_factory=NotifySection)
     security: SecuritySection = field(default_factory=SecuritySection)
     limits: LimitsSection = field(default_factory=LimitsSection)
-    door: DoorSection = field(default_factory=DoorSection)
+    door: GatewaySection = field(default_factory=GatewaySection)
     events: EventsSection = field(default_factory=EventsSection)
     log: LoggingSection = field(default_factory=LoggingSection)
 
@@ -85,7 +85,7 @@ class AgentConfig:
     def node_name(self) -> str:
         return self.node.name or host_name()
 
-    def named(self, name: str) -> AgentConfig:
+    def with_node_name(self, name: str) -> AgentConfig:
         return replace(self, node=replace(self.node, name=name))
 
     @property

@@ -10,7 +10,7 @@ from node.base.errors import InvalidConfig
 
 
 @dataclass(frozen=True, kw_only=True)
-class DoorSection(
+class GatewaySection(
     Section,
     name="door",
     about="The HTTP gateway, which starts or wakes a site's container when a request arrives and forwards the request "

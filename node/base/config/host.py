@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from node.base.config.section import Section, setting
 from node.base.errors import InvalidConfig
-from node.base.host.mounts.host_files import OWN, PLAIN
+from node.base.host.mounts.host_files import PRIVATE_DIRECTORIES, SAFE_NAME
 
 USERS_SOCKET = "/run/fofoca/api.sock"
 
@@ -64,13 +64,14 @@ class HostSection(
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for folder in self.writable:
-            words = folder.strip("/").split("/")
-            plain = all(PLAIN.fullmatch(word) and word not in (".", "..") for word in words)
-            if not plain or (f"/{words[0]}" in OWN and folder.rstrip("/") != "/tmp"):  # noqa: S108
+        for directory in self.writable:
+            parts = directory.strip("/").split("/")
+            is_safe = all(SAFE_NAME.fullmatch(part) and part not in (".", "..") for part in parts)
+            if not is_safe or (f"/{parts[0]}" in PRIVATE_DIRECTORIES and directory.rstrip("/") != "/tmp"):  # noqa: S108
                 raise InvalidConfig(
                     "host.writable",
-                    folder,
-                    f"Use a path of letters, digits and the characters _.+- that is outside {', '.join(OWN)}. "
+                    directory,
+                    "Use a path of letters, digits and the characters _.+- that is outside "
+                    f"{', '.join(PRIVATE_DIRECTORIES)}. "
                     "/tmp itself is allowed.",
                 )

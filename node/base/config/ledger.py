@@ -120,7 +120,7 @@ class LedgerSection(
         return self.etcd_lease_s or (20.0 if self.kind == "etcd" else 8.0)
 
     @property
-    def failed_s(self) -> float:
+    def failover_after_s(self) -> float:
         """How long a home must have failed before another node stands in for it."""
         return self.stand_in_after_s or (60.0 if self.kind == "etcd" else 5.0)
 

@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any
 
 from node.base.config.agent import AgentConfig, all_sections
-from node.base.config.section import bound_in_words, declaration_of, fields_of, kind_in_words
+from node.base.config.section import declaration_of, describe_bounds, describe_type, fields_of
 
 
 def to_toml(config: AgentConfig) -> str:
@@ -36,14 +36,14 @@ def document() -> str:
     for section in all_sections():
         lines += ["", f"## [{section.section}]", "", section.about, ""]
         lines += ["| setting | type and range | default | description |", "|---|---|---|---|"]
-        lines += [_documented(entry, kind) for entry, kind in fields_of(section)]
+        lines += [_table_row(entry, kind) for entry, kind in fields_of(section)]
     return "\n".join(lines) + "\n"
 
 
-def _documented(entry: Any, kind: Any) -> str:
+def _table_row(entry: Any, kind: Any) -> str:
     declaration = declaration_of(entry)
-    bound = bound_in_words(declaration) or declaration.expected
-    kind_and_bound = kind_in_words(entry.name, kind) + (f": {bound}" if bound else "")
+    bound = describe_bounds(declaration) or declaration.expected
+    kind_and_bound = describe_type(entry.name, kind) + (f": {bound}" if bound else "")
     default = declaration.unset or f"`{_toml(entry.default)}`"
     meaning = f"{declaration.meaning} *{declaration.trade_off}*" if declaration.trade_off else declaration.meaning
     return f"| `{entry.name}` | {kind_and_bound} | {default} | {meaning} |"

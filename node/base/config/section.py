@@ -112,9 +112,9 @@ def declaration_of(field: dataclasses.Field[Any]) -> Declaration:
     return declaration
 
 
-def kind_in_words(name: str, kind: Any) -> str:
+def describe_type(name: str, kind: Any) -> str:
     """Return a field's type as a reader of the documentation would say it."""
-    kind, _ = _plain_kind(kind)
+    kind, _ = _unwrap_optional(kind)
     if typing.get_origin(kind) is tuple:
         return "list of strings"
     if typing.get_origin(kind) is dict:
@@ -125,7 +125,7 @@ def kind_in_words(name: str, kind: Any) -> str:
     )
 
 
-def bound_in_words(declaration: Declaration) -> str:
+def describe_bounds(declaration: Declaration) -> str:
     if declaration.choices:
         return "one of " + ", ".join(declaration.choices)
     low, high = declaration.low, declaration.high
@@ -136,7 +136,7 @@ def bound_in_words(declaration: Declaration) -> str:
     return f"{high:,} or less" if high is not None else ""
 
 
-def _plain_kind(kind: Any) -> tuple[Any, bool]:
+def _unwrap_optional(kind: Any) -> tuple[Any, bool]:
     """Take `X | None` apart into X and whether None may be."""
     if isinstance(kind, types.UnionType):
         return next(part for part in typing.get_args(kind) if part is not type(None)), True
@@ -148,7 +148,7 @@ def _quantity_suffix(name: str) -> str:
 
 
 def _convert(name: str, value: Any, kind: Any) -> Any:
-    kind, _ = _plain_kind(kind)
+    kind, _ = _unwrap_optional(kind)
     suffix = _quantity_suffix(name)
     if suffix and isinstance(value, str):
         try:
@@ -158,18 +158,18 @@ def _convert(name: str, value: Any, kind: Any) -> Any:
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if typing.get_origin(kind) is dict and isinstance(value, dict):
-        return {key: _in_one_text(each) for key, each in value.items()}
+        return {key: _join_list(each) for key, each in value.items()}
     return tuple(value) if typing.get_origin(kind) is tuple and isinstance(value, list) else value
 
 
-def _in_one_text(value: Any) -> Any:
+def _join_list(value: Any) -> Any:
     """A table's texts may be lists of words."""
-    words = isinstance(value, list) and all(isinstance(each, str) and each for each in value)
-    return " ".join(value) if words else value
+    is_string_list = isinstance(value, list) and all(isinstance(each, str) and each for each in value)
+    return " ".join(value) if is_string_list else value
 
 
 def _check(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
-    kind, optional = _plain_kind(kind)
+    kind, optional = _unwrap_optional(kind)
     if optional and value is None:
         return
     if typing.get_origin(kind) in (tuple, dict):
@@ -186,8 +186,10 @@ def _check(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
 
 def _check_collection(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
     if not isinstance(value, kind) or len(value) > LIST_LENGTH_MAX:
-        words = "a list of strings" if kind is tuple else "a table of strings"
-        raise InvalidConfig(name, value, _expected(declaration, f"{words} with at most {LIST_LENGTH_MAX} entries"))
+        description = "a list of strings" if kind is tuple else "a table of strings"
+        raise InvalidConfig(
+            name, value, _expected(declaration, f"{description} with at most {LIST_LENGTH_MAX} entries")
+        )
     for item in value:
         _check_text(name, item, declaration)
     if isinstance(value, dict):
@@ -196,19 +198,19 @@ def _check_collection(name: str, value: Any, kind: Any, declaration: Declaration
 
 
 def _check_text(name: str, value: Any, declaration: Declaration) -> None:
-    sound = isinstance(value, str) and len(value) <= TEXT_LENGTH_MAX and "\0" not in value
-    if sound and declaration.choices:
-        sound = value in declaration.choices
-    if sound and declaration.pattern:
-        sound = re.fullmatch(declaration.pattern, value, re.ASCII) is not None
-    if not sound:
+    valid = isinstance(value, str) and len(value) <= TEXT_LENGTH_MAX and "\0" not in value
+    if valid and declaration.choices:
+        valid = value in declaration.choices
+    if valid and declaration.pattern:
+        valid = re.fullmatch(declaration.pattern, value, re.ASCII) is not None
+    if not valid:
         raise InvalidConfig(name, value, _expected(declaration, "a string"))
 
 
 def _expected(declaration: Declaration, kind: str) -> str:
     if declaration.expected:
         return f"Use {declaration.expected}."
-    bound = bound_in_words(declaration)
+    bound = describe_bounds(declaration)
     return (
         f"The value must be {bound}."
         if declaration.choices

@@ -245,17 +245,17 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
                 )
 
     @property
-    def guarantees(self) -> bool:
+    def can_guarantee_requests(self) -> bool:
         """Whether tasks have what they asked for to themselves: no fixed ratio promises it to others as well."""
         return max(self.overcommit_cpu or 1.0, self.overcommit_memory or 1.0) <= 1.0
 
     @property
-    def memory_once(self) -> bool:
+    def never_overcommits_memory(self) -> bool:
         """Whether no memory is promised to two tasks at once."""
-        learns = self.permission()["learn_memory"]
+        learns = self.overcommit_settings()["learn_memory"]
         return (self.overcommit_memory_max if learns else self.overcommit_memory or 1.0) <= 1.0
 
-    def permission(self) -> dict[str, Any]:
+    def overcommit_settings(self) -> dict[str, Any]:
         """Return what may be committed, by the names of SchedulerConfig."""
         learns = self.overcommit == "auto"
         return {
@@ -350,7 +350,7 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
             )
 
     @property
-    def addresses(self) -> int:
+    def address_capacity(self) -> int:
         """For how many containers there are addresses, and ports of the bridge."""
         return min(ipaddress.ip_network(self.address_pool).num_addresses - 3, BRIDGE_PORTS_MAX)
 
@@ -661,6 +661,4 @@ def is_loopback(host: str) -> bool:
 
 def host_name() -> str:
     name = socket.gethostname().split(".")[0].lower()
-    return (
-        "".join(letter if letter.isascii() and letter.isalnum() else "-" for letter in name)[:63].strip("-") or "node"
-    )
+    return "".join(char if char.isascii() and char.isalnum() else "-" for char in name)[:63].strip("-") or "node"

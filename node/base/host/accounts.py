@@ -14,17 +14,17 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 from node.base.host.errors import HostError
 from scheduler.model.spec.user import GROUPS_MAX, HostUser
 
 NOBODY = 65_534
-REMEMBERED_S = 10.0
-REMEMBERED_MAX = 4_096
+CACHE_TTL_S = 10.0
+CACHE_SIZE_MAX = 4_096
 LOGIN_DEFS = Path("/etc/login.defs")
 
 
-class OtherAccount(HostError):
+class AccountMismatch(HostError):
     """A job's user has no account on this host, or its name or id belongs to another one."""
 
 
@@ -39,47 +39,47 @@ class Accounts:
     ) -> None:
         self._allowed = allowed
         self._is_container = is_container
-        self._first_ordinary = _first_ordinary() if allowed is None else 0
-        self._known: OrderedDict[int, tuple[float, HostUser | None]] = OrderedDict()
-        self._same: dict[tuple[str, int], float] = {}
+        self._first_regular_uid = _first_regular_uid() if allowed is None else 0
+        self._cache: OrderedDict[int, tuple[float, HostUser | None]] = OrderedDict()
+        self._verified_at: dict[tuple[str, int], float] = {}
 
     def find(self, uid: int) -> HostUser | None:
         """Return the account of a uid, None for one that may not use this node, or does not exist."""
         now = time.monotonic()
-        known = self._known.get(uid)
-        if known is not None and now - known[0] < REMEMBERED_S:
-            return known[1]
-        entry = self._known[uid] = (now, self._look_up(uid))
-        self._known.move_to_end(uid)
-        if len(self._known) > REMEMBERED_MAX:
-            self._known.popitem(last=False)
+        cached = self._cache.get(uid)
+        if cached is not None and now - cached[0] < CACHE_TTL_S:
+            return cached[1]
+        entry = self._cache[uid] = (now, self._look_up(uid))
+        self._cache.move_to_end(uid)
+        if len(self._cache) > CACHE_SIZE_MAX:
+            self._cache.popitem(last=False)
         return entry[1]
 
-    def check_same(self, user: HostUser) -> None:
+    def verify(self, user: HostUser) -> None:
         """Raise OtherAccount unless the account of another host is the same one here."""
         try:
-            here = pwd.getpwnam(user.name)
+            local = pwd.getpwnam(user.name)
         except KeyError:
-            raise OtherAccount(f"account {user.name} does not exist on this host") from None
-        if here.pw_uid != user.uid:
-            raise OtherAccount(f"account {user.name} has uid {here.pw_uid} on this host instead of {user.uid}")
-        if len(self._same) >= REMEMBERED_MAX:
-            self._same.clear()
-        self._same[user.name, user.uid] = time.monotonic()
+            raise AccountMismatch(f"account {user.name} does not exist on this host") from None
+        if local.pw_uid != user.uid:
+            raise AccountMismatch(f"account {user.name} has uid {local.pw_uid} on this host instead of {user.uid}")
+        if len(self._verified_at) >= CACHE_SIZE_MAX:
+            self._verified_at.clear()
+        self._verified_at[user.name, user.uid] = time.monotonic()
 
-    def was_same(self, user: HostUser) -> bool:
+    def is_recently_verified(self, user: HostUser) -> bool:
         """Whether that was so a moment ago. Does not block."""
-        return time.monotonic() - self._same.get((user.name, user.uid), -REMEMBERED_S) < REMEMBERED_S
+        return time.monotonic() - self._verified_at.get((user.name, user.uid), -CACHE_TTL_S) < CACHE_TTL_S
 
     def _look_up(self, uid: int) -> HostUser | None:
         account = _account(uid) if not self._is_container(uid) else None
-        return account if account is not None and self._may(account) else None
+        return account if account is not None and self._is_allowed(account) else None
 
-    def _may(self, account: HostUser) -> bool:
+    def _is_allowed(self, account: HostUser) -> bool:
         if account.uid == 0:
             return True
         if self._allowed is None:
-            return account.uid >= self._first_ordinary and account.uid != NOBODY
+            return account.uid >= self._first_regular_uid and account.uid != NOBODY
         groups = {_group_id(name[1:]) for name in self._allowed if name.startswith("@")}
         return account.name in self._allowed or bool(groups & {account.gid, *account.groups})
 
@@ -107,8 +107,8 @@ def _group_id(name: str) -> int:
         return -1
 
 
-def _first_ordinary() -> int:
+def _first_regular_uid() -> int:
     """The first uid that useradd(8) gives to people."""
-    lines = [line.split() for line in text_of(LOGIN_DEFS).splitlines()]
+    lines = [line.split() for line in read_text_or_empty(LOGIN_DEFS).splitlines()]
     first_uid = next((words[1] for words in lines if len(words) > 1 and words[0] == "UID_MIN"), "1000")
     return int(first_uid) if first_uid.isdigit() else 1000

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 
 # v1 says "no limit" as the largest page-aligned number.
 _V1_UNLIMITED_BYTES = 2**62
@@ -41,14 +41,14 @@ def read_agent_limits(proc: Path = Path("/proc"), prefix: Path = Path("/")) -> A
     memory_limits: list[int] = []
     cpu_limits: list[int] = []
     for mount in mounts:
-        for folder in _folders_upwards(mount, groups):
-            memory_limits += _memory_limits(folder, mount)
-            cpu_limits += _cpu_limits(folder, mount)
+        for directory in _group_and_ancestors(mount, groups):
+            memory_limits += _memory_limits(directory, mount)
+            cpu_limits += _cpu_limits(directory, mount)
     return AgentLimits(min(memory_limits, default=None), min(cpu_limits, default=None), _layout(mounts))
 
 
 def _mounts(proc: Path, prefix: Path) -> Iterator[_Mount]:
-    for line in filter(None, text_of(proc / "self/mountinfo").split("\n")):
+    for line in filter(None, read_text_or_empty(proc / "self/mountinfo").split("\n")):
         fields, _, source = line.partition(" - ")
         kind, _, options = source.split(" ")[:3]
         if kind in ("cgroup", "cgroup2"):
@@ -61,39 +61,42 @@ def _mounts(proc: Path, prefix: Path) -> Iterator[_Mount]:
 def _groups(proc: Path) -> dict[str, str]:
     """Return controller -> this process's group; "" stands for the unified hierarchy."""
     groups: dict[str, str] = {}
-    for line in text_of(proc / "self/cgroup").splitlines():
+    for line in read_text_or_empty(proc / "self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         groups |= dict.fromkeys(controllers.split(","), path)
     return groups
 
 
-def _folders_upwards(mount: _Mount, groups: dict[str, str]) -> Iterator[Path]:
+def _group_and_ancestors(mount: _Mount, groups: dict[str, str]) -> Iterator[Path]:
     """Yield the process's own group and those above it, as far as this mount shows them."""
     names = [""] if mount.unified else [name for name in groups if name in mount.controllers]
     for name in names[:1]:
         path = groups.get(name, "/")
         # In a container without a cgroup namespace the path is the host's, and the mount shows a part of it.
-        shown = path.removeprefix(mount.root) if mount.root != "/" else path
-        folder = mount.point / shown.lstrip("/")
-        while folder.is_relative_to(mount.point):
-            yield folder
-            folder = folder.parent
+        relative = path.removeprefix(mount.root) if mount.root != "/" else path
+        directory = mount.point / relative.lstrip("/")
+        while directory.is_relative_to(mount.point):
+            yield directory
+            directory = directory.parent
 
 
-def _memory_limits(folder: Path, mount: _Mount) -> list[int]:
+def _memory_limits(directory: Path, mount: _Mount) -> list[int]:
     name = "memory.max" if mount.unified else "memory.limit_in_bytes"
-    text = text_of(folder / name).strip()
+    text = read_text_or_empty(directory / name).strip()
     return [int(text)] if text.isdigit() and int(text) < _V1_UNLIMITED_BYTES else []
 
 
-def _cpu_limits(folder: Path, mount: _Mount) -> list[int]:
+def _cpu_limits(directory: Path, mount: _Mount) -> list[int]:
     if mount.unified:
-        words = text_of(folder / "cpu.max").split()
+        fields = read_text_or_empty(directory / "cpu.max").split()
     else:
-        words = [text_of(folder / "cpu.cfs_quota_us").strip(), text_of(folder / "cpu.cfs_period_us").strip()]
-    if len(words) != 2 or not (words[0].isdigit() and words[1].isdigit()):
+        fields = [
+            read_text_or_empty(directory / "cpu.cfs_quota_us").strip(),
+            read_text_or_empty(directory / "cpu.cfs_period_us").strip(),
+        ]
+    if len(fields) != 2 or not (fields[0].isdigit() and fields[1].isdigit()):
         return []  # "max", -1 or no such controller here
-    quota_us, period_us = int(words[0]), int(words[1])
+    quota_us, period_us = int(fields[0]), int(fields[1])
     return [max(1, quota_us * 1000 // period_us)] if period_us else []
 
 

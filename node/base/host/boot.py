@@ -24,15 +24,15 @@ class BootRecord:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._now = boot_id()
+        self._current_id = boot_id()
 
-    def is_former(self) -> bool:
+    def has_rebooted(self) -> bool:
         """The host has restarted since `settle` was last called; False where it never was."""
         with suppress(FileNotFoundError):
-            return self._path.read_text().strip() != self._now
+            return self._path.read_text().strip() != self._current_id
         return False
 
-    def settle(self) -> None:
+    def save(self) -> None:
         """Once everything of the former boot is recorded as ended. Blocks for a sync. Raises OSError."""
-        if self.is_former() or not self._path.exists():
-            write_durably(self._path, f"{self._now}\n".encode())
+        if self.has_rebooted() or not self._path.exists():
+            write_durably(self._path, f"{self._current_id}\n".encode())

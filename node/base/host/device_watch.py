@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from node.base import logs
-from node.base.host.devices.cdi import FOLDERS, read_kinds, spec_files
+from node.base.host.devices.cdi import SPEC_DIRECTORIES, read_kinds, spec_files
 from node.base.host.devices.device_instances import Instances, amounts, read_instances
 from node.base.host.errors import HostError
 
@@ -29,7 +29,7 @@ class DeviceWatch:
     `extra` and `find` are passed to `read_instances`.
     """
 
-    def __init__(self, extra: Mapping[str, str], *, find: bool, folders: Sequence[Path] = FOLDERS) -> None:
+    def __init__(self, extra: Mapping[str, str], *, find: bool, folders: Sequence[Path] = SPEC_DIRECTORIES) -> None:
         self._extra = extra
         self._find = find
         self._folders = folders

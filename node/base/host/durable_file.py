@@ -23,20 +23,20 @@ def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
-def sync_folder(folder: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Make the names in a folder durable."""
-    with held(os.open(folder, os.O_RDONLY | os.O_DIRECTORY)) as folder_fd:
-        os.fsync(folder_fd)
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as directory_fd:
+        os.fsync(directory_fd)
 
 
 def write_all(descriptor: int, content: bytes) -> None:
     """Write to a file. On a full disk the kernel takes a part, as if all were well, and refuses the rest. OSError."""
-    done = os.write(descriptor, content)
-    while done < len(content):
-        done += os.write(descriptor, memoryview(content)[done:])
+    written = os.write(descriptor, content)
+    while written < len(content):
+        written += os.write(descriptor, memoryview(content)[written:])
 
 
 def ensure_content(path: Path, text: str) -> None:
@@ -46,7 +46,7 @@ def ensure_content(path: Path, text: str) -> None:
 
 
 @contextmanager
-def held(descriptor: int) -> Iterator[int]:
+def closing_fd(descriptor: int) -> Iterator[int]:
     """Close a descriptor in the end."""
     try:
         yield descriptor
@@ -54,7 +54,7 @@ def held(descriptor: int) -> Iterator[int]:
         os.close(descriptor)
 
 
-def text_of(path: Path, errors: str = "replace") -> str:
+def read_text_or_empty(path: Path, errors: str = "replace") -> str:
     """Return a file's text; "" where there is none to read."""
     try:
         return path.read_text(errors=errors)

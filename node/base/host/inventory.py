@@ -47,7 +47,7 @@ CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def take_inventory(
-    as_set: Resources,
+    configured: Resources,
     reserve: Resources,
     extra: Mapping[str, int],
     runtime: str,
@@ -57,8 +57,8 @@ def take_inventory(
     nothing to offer."""
     agent_limits = agent_limits or read_agent_limits()
     capacity = Resources(
-        as_set.cpu_milli or _least(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
-        as_set.memory_bytes or _least(_memory_bytes()["MemTotal"], agent_limits.memory_bytes),
+        configured.cpu_milli or _apply_limit(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
+        configured.memory_bytes or _apply_limit(_memory_bytes()["MemTotal"], agent_limits.memory_bytes),
         tuple(sorted((name, amount) for name, amount in extra.items() if amount)),
     )
     allocatable = capacity - reserve
@@ -77,7 +77,7 @@ def take_inventory(
     return Inventory(capacity, allocatable, tuple(sorted(labels.items())))
 
 
-def _least(measured: int, limit: int | None) -> int:
+def _apply_limit(measured: int, limit: int | None) -> int:
     return measured if limit is None else min(measured, limit)
 
 
@@ -102,10 +102,10 @@ class UsageSampler:
         return self._cpu_milli
 
 
-def read_pressure(folder: Path = PRESSURE, ending: str = "") -> Pressure | None:
+def read_pressure(directory: Path = PRESSURE, suffix: str = "") -> Pressure | None:
     """Return how much is waited for on this host, or in a control group; None where the kernel does not say."""
     try:
-        return Pressure(*(_some_avg10(f"{folder}/{name}{ending}") for name in ("cpu", "memory", "io")))
+        return Pressure(*(_some_avg10(f"{directory}/{name}{suffix}") for name in ("cpu", "memory", "io")))
     except OSError:
         return None  # switched off or not built in
 

@@ -8,30 +8,30 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 
 TREE_MAX = 4096
 STOP_ROUNDS_MAX = 20
 
 
-def beginning_with(words: Sequence[str]) -> Iterator[int]:
-    start = "".join(f"{word}\0" for word in words).encode()
-    for folder in Path("/proc").glob("[0-9]*"):
+def find_by_command_prefix(arguments: Sequence[str]) -> Iterator[int]:
+    start = "".join(f"{word}\0" for word in arguments).encode()
+    for directory in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if (folder / "cmdline").read_bytes().startswith(start):
-                yield int(folder.name)
+            if (directory / "cmdline").read_bytes().startswith(start):
+                yield int(directory.name)
 
 
-def is_child_of(pid: int, word: str) -> bool:
+def is_child_of(pid: int, argument: str) -> bool:
     try:
         parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1].decode()
-        return os.fsencode(word) in Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
+        return os.fsencode(argument) in Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
 
 
-def naming(folder: Path) -> Iterator[int]:
-    start = os.fsencode(f"{folder}/")
+def find_by_path_argument(directory: Path) -> Iterator[int]:
+    start = os.fsencode(f"{directory}/")
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if any(word.startswith(start) for word in (process / "cmdline").read_bytes().split(b"\0")):
@@ -67,9 +67,11 @@ def _signal(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-def own_children() -> set[int]:
+def child_pids() -> set[int]:
     """Return this process's, whichever of its threads started them."""
-    return {int(word) for path in Path("/proc/self/task").glob("*/children") for word in text_of(path).split()}
+    return {
+        int(word) for path in Path("/proc/self/task").glob("*/children") for word in read_text_or_empty(path).split()
+    }
 
 
 def reap(pid: int) -> bool:
@@ -82,16 +84,16 @@ def reap(pid: int) -> bool:
 
 def only_child(pid: int | None) -> int | None:
     """Return the process that this one has started, if there is one and no other."""
-    words = text_of(Path(f"/proc/{pid}/task/{pid}/children")).split()
+    words = read_text_or_empty(Path(f"/proc/{pid}/task/{pid}/children")).split()
     return int(words[0]) if len(words) == 1 else None
 
 
-def first_process(inside: Iterable[int]) -> int | None:
+def find_init_process(pids: Iterable[int]) -> int | None:
     """Return the one of a container's processes that is process 1 of its own pid namespace."""
-    return next((pid for pid in sorted(inside) if _is_first(pid)), None)
+    return next((pid for pid in sorted(pids) if _is_init(pid)), None)
 
 
-def _is_first(pid: int) -> bool:
-    lines = text_of(Path(f"/proc/{pid}/status")).split("\n")
+def _is_init(pid: int) -> bool:
+    lines = read_text_or_empty(Path(f"/proc/{pid}/status")).split("\n")
     numbers = next((line.split()[1:] for line in lines if line.startswith("NSpid:")), [])
     return len(numbers) > 1 and numbers[-1] == "1"

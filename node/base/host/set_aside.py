@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from node.base import logs
-from node.base.host.durable_file import sync_folder
+from node.base.host.durable_file import sync_directory
 
 MARK = ".aside-"
 
@@ -33,7 +33,7 @@ def set_aside(path: Path, reason: str) -> Path | None:
     candidates = (path.with_name(f"{name}-{count}" if count else name) for count in itertools.count())
     target = next(each for each in candidates if not os.path.lexists(each))
     path.rename(target)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
     log.warning("data was moved aside; delete it when you no longer need it", path=str(target), why=reason)
     return target
 

@@ -18,7 +18,7 @@ from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
 
 RANGE_WIDTH = 65_536
-ACCOUNTS = "@"
+RESERVED_PREFIX = "@"
 """Begins the names of ranges that are the host's own; no owner's does."""
 
 
@@ -48,9 +48,11 @@ class UserRanges:
         return self._first + self._slots[owner] * RANGE_WIDTH
 
     def is_container(self, id: int) -> bool:
-        return any(slot == self._slot_of(id) and not name.startswith(ACCOUNTS) for name, slot in self._slots.items())
+        return any(
+            slot == self._slot_of(id) and not name.startswith(RESERVED_PREFIX) for name, slot in self._slots.items()
+        )
 
-    async def keep_free(self, ids: Iterable[int]) -> None:
+    async def reserve(self, ids: Iterable[int]) -> None:
         """Give the ranges that these ids are in to no owner, for good; RangeTaken if one has them, OSError."""
         for id in ids:
             if self.is_container(id):
@@ -58,9 +60,9 @@ class UserRanges:
                     f"Id {id} is in a range that containers use on this node. "
                     "An operator can move the ranges with runtime.first_user_id."
                 )
-            if 0 <= self._slot_of(id) < self._count and f"{ACCOUNTS}{self._slot_of(id)}" not in self._slots:
+            if 0 <= self._slot_of(id) < self._count and f"{RESERVED_PREFIX}{self._slot_of(id)}" not in self._slots:
                 async with self._assigning:
-                    await self._write({**self._slots, f"{ACCOUNTS}{self._slot_of(id)}": self._slot_of(id)})
+                    await self._write({**self._slots, f"{RESERVED_PREFIX}{self._slot_of(id)}": self._slot_of(id)})
 
     def _slot_of(self, id: int) -> int:
         return (id - self._first) // RANGE_WIDTH

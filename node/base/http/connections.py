@@ -24,7 +24,7 @@ async def accept(
 ) -> None:
     """Take connections until cancelled; each is served by a task of the nursery, then closed, and its slot free."""
 
-    async def served(stream: trio.SocketStream) -> None:
+    async def serve_and_release(stream: trio.SocketStream) -> None:
         try:
             await serve(stream)
         finally:
@@ -44,27 +44,27 @@ async def accept(
             slots.release()
             raise
         else:
-            nursery.start_soon(served, stream)
+            nursery.start_soon(serve_and_release, stream)
 
 
-class Connections:
+class ServerConnections:
     """The connections of one server; `serve` answers on one of them until it ends."""
 
     def __init__(self, serve: Serve, keep_alive_s: float, grace_s: float, log: Log) -> None:
-        self.ending = False
+        self.shutting_down = False
         self._serve = serve
         self._keep_alive_s = keep_alive_s
         self._grace_s = grace_s
         self._log = log
         self._open: set[trio.SocketStream] = set()
         self._idle: dict[trio.CancelScope, None] = {}
-        self._ended = trio.Event()
+        self._connection_closed = trio.Event()
 
     @asynccontextmanager
-    async def taken(
+    async def accept_from(
         self,
         listeners: Iterable[tuple[trio.SocketListener, trio.Semaphore]],
-        at_end: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        on_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> AsyncIterator[trio.Nursery]:
         """Take connections, as many of each listener as it has slots, until cancelled; then end them in order.
 
@@ -79,7 +79,7 @@ class Connections:
                     yield accepting
             finally:
                 with trio.CancelScope(shield=True):
-                    await self._end(at_end)
+                    await self._shut_down(on_shutdown)
                 serving.cancel_scope.cancel()
                 for stream in self._open:  # for libraries that shield what they send
                     stream.socket.close()
@@ -90,13 +90,13 @@ class Connections:
         with trio.move_on_after(self._keep_alive_s) as scope:
             self._idle[scope] = None
             try:
-                if self.ending:
+                if self.shutting_down:
                     scope.cancel()
                 yield
             finally:
                 self._idle.pop(scope, None)
 
-    def end_longest_idle(self) -> None:
+    def close_longest_idle(self) -> None:
         """Make room for another connection, if one is idle."""
         if self._idle:
             next(iter(self._idle)).cancel()
@@ -107,17 +107,17 @@ class Connections:
             await self._serve(stream)
         finally:
             self._open.discard(stream)
-            self._ended.set()
+            self._connection_closed.set()
 
-    async def _end(self, at_end: Callable[[], Awaitable[None]]) -> None:
-        self.ending = True
+    async def _shut_down(self, on_shutdown: Callable[[], Awaitable[None]]) -> None:
+        self.shutting_down = True
         for scope in tuple(self._idle):
             scope.cancel()
-        await at_end()
+        await on_shutdown()
         with trio.move_on_after(self._grace_s):
             while self._open:
-                self._ended = trio.Event()
-                await self._ended.wait()
+                self._connection_closed = trio.Event()
+                await self._connection_closed.wait()
 
 
 async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
@@ -128,12 +128,12 @@ async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
         await trio.sleep_forever()
 
 
-async def connected(address: str, port: int) -> trio.SocketStream:
+async def connect_to_ip(address: str, port: int) -> trio.SocketStream:
     """Connect to an IP address. That takes half the time that a name would. Raises OSError."""
-    plain = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    sock = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
     try:
-        await plain.connect((address, port))
+        await sock.connect((address, port))
     except BaseException:
-        plain.close()
+        sock.close()
         raise
-    return trio.SocketStream(plain)
+    return trio.SocketStream(sock)

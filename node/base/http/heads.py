@@ -35,7 +35,7 @@ class HeadTooLarge(Malformed):
         super().__init__(f"the HTTP header is larger than {bytes_max:,} bytes")
 
 
-async def next_head(buffer: bytearray, more: Callable[[], Awaitable[bool]], bytes_max: int) -> bytes | None:
+async def next_head(buffer: bytearray, receive_more: Callable[[], Awaitable[bool]], bytes_max: int) -> bytes | None:
     """Take the next head, without its final empty line, out of a buffer; None where what comes ends before it.
 
     `more` adds to the buffer; False at the end. Malformed, also as soon as a head that is not whole is wrong already.
@@ -48,7 +48,7 @@ async def next_head(buffer: bytearray, more: Callable[[], Awaitable[bool]], byte
         checked = len(buffer)
         if checked > bytes_max:
             raise HeadTooLarge(bytes_max)
-        if not await more():
+        if not await receive_more():
             return None
     if end > bytes_max:
         raise HeadTooLarge(bytes_max)
@@ -57,27 +57,27 @@ async def next_head(buffer: bytearray, more: Callable[[], Awaitable[bool]], byte
     return head
 
 
-def read_head(head: bytes) -> tuple[str, list[tuple[str, str]]]:
+def parse_head(head: bytes) -> tuple[str, list[tuple[str, str]]]:
     """Return the first line of a head that lacks its final empty line, and its fields' names and values; Malformed."""
-    return _read(head, head.decode("latin-1"), *_AS_TEXT)
+    return _parse(head, head.decode("latin-1"), *_AS_TEXT)
 
 
-def read_raw_head(head: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+def parse_raw_head(head: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
     """Return the same as bytes."""
-    return _read(head, head, *_AS_BYTES)
+    return _parse(head, head, *_AS_BYTES)
 
 
-def _read(
-    sent: bytes, head: AnyStr, line_pattern: re.Pattern[AnyStr], field_pattern: re.Pattern[AnyStr]
+def _parse(
+    raw: bytes, head: AnyStr, line_pattern: re.Pattern[AnyStr], field_pattern: re.Pattern[AnyStr]
 ) -> tuple[AnyStr, list[tuple[AnyStr, AnyStr]]]:
     line = line_pattern.match(head)
     fields = field_pattern.findall(head, line.end()) if line else []
     if line is None or (fields and not fields[-1][0]):
-        raise Malformed(_fault(sent))
+        raise Malformed(_describe_error(raw))
     return line[1], fields
 
 
-def _fault(head: bytes) -> str:
+def _describe_error(head: bytes) -> str:
     if _CONTROLS.search(head):
         return _BAD_LINES
     if b"\r\n " in head or b"\r\n\t" in head:
@@ -85,6 +85,6 @@ def _fault(head: bytes) -> str:
     return "an HTTP header field name is empty or has an invalid character"
 
 
-def read_length(text: bytes | str) -> int | None:
+def parse_content_length(text: bytes | str) -> int | None:
     """Return the value of a field Content-Length; None if it is not one whole number."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= LENGTH_DIGITS_MAX else None

@@ -15,8 +15,8 @@ from typing import Generic, TypeVar
 import trio
 
 READ_BYTES = 64 * 1024
-SEND_PIECE_BYTES = 64 * 1024
-AHEAD_BYTES_MAX = 64 * 1024
+SEND_CHUNK_BYTES = 64 * 1024
+READ_AHEAD_BYTES_MAX = 64 * 1024
 
 
 class BufferedStream:
@@ -26,40 +26,40 @@ class BufferedStream:
     socket, which is another one with TLS.
     """
 
-    def __init__(self, below: trio.SocketStream, stream: trio.abc.Stream | None = None) -> None:
-        self.below = below
-        self.stream = stream or below
+    def __init__(self, transport: trio.SocketStream, stream: trio.abc.Stream | None = None) -> None:
+        self.transport = transport
+        self.stream = stream or transport
         self.buffer = bytearray()
         self.received_bytes = 0
         self.sent_bytes = 0
-        self.broke = False
+        self.is_broken = False
         self.idle_since_s = 0.0
 
-    async def more(self) -> bool:
+    async def receive_more(self) -> bool:
         """Read what comes next into the buffer; False at the end."""
         try:
             received = await self.stream.receive_some(READ_BYTES)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self.broke = True
+            self.is_broken = True
             return False
         self.buffer += received
         self.received_bytes += len(received)
         return bool(received)
 
-    async def until_end(self) -> None:
+    async def wait_for_eof(self) -> None:
         """Read ahead, within a bound, until the other side closes."""
-        while len(self.buffer) < AHEAD_BYTES_MAX:
-            if not await self.more():
+        while len(self.buffer) < READ_AHEAD_BYTES_MAX:
+            if not await self.receive_more():
                 return
         await trio.sleep_forever()
 
     async def send(self, data: bytes | memoryview, stall_s: float) -> None:
         """Send; trio.BrokenResourceError if the other side is gone, or takes nothing for `stall_s`."""
         view = memoryview(data)
-        for start in range(0, len(view), SEND_PIECE_BYTES):
+        for start in range(0, len(view), SEND_CHUNK_BYTES):
             try:
                 with trio.fail_after(stall_s):
-                    await self.stream.send_all(view[start : start + SEND_PIECE_BYTES])
+                    await self.stream.send_all(view[start : start + SEND_CHUNK_BYTES])
             except trio.TooSlowError:
                 raise trio.BrokenResourceError("the peer stopped reading") from None
             except trio.ClosedResourceError as error:
@@ -69,7 +69,7 @@ class BufferedStream:
     async def send_last(self, data: bytes, stall_s: float) -> None:
         """Send the end of an answer: as nearly all fit into the socket, with no wait."""
         view = memoryview(data)
-        if self.stream is self.below and view:
+        if self.stream is self.transport and view:
             try:
                 view = view[os.write(self.fileno(), view) :]
             except BlockingIOError:
@@ -80,9 +80,9 @@ class BufferedStream:
 
     def fileno(self) -> int:
         """Return its descriptor, -1 once closed."""
-        return self.below.socket.fileno()
+        return self.transport.socket.fileno()
 
-    def quiet(self) -> bool:
+    def is_reusable(self) -> bool:
         """Whether it can be used again: nothing is left to read, and the other side has not closed it."""
         if self.buffer or self.fileno() < 0:
             return False
@@ -92,48 +92,48 @@ class BufferedStream:
 
     def close(self) -> None:
         """End it without a word."""
-        self.below.socket.close()
+        self.transport.socket.close()
 
 
-Place = TypeVar("Place", bound=Hashable)
-Kept = TypeVar("Kept", bound=BufferedStream)
+DestinationT = TypeVar("DestinationT", bound=Hashable)
+StreamT = TypeVar("StreamT", bound=BufferedStream)
 
 
-class KeptStreams(Generic[Place, Kept]):
+class StreamPool(Generic[DestinationT, StreamT]):
     """Connections that wait for their next use, by where they lead. The newest is taken first, so that surplus ones
     grow old."""
 
-    def __init__(self, place_max: int = 1_000, count_max: int = 10_000) -> None:
-        self._idle: dict[Place, deque[Kept]] = {}
-        self._place_max = place_max
+    def __init__(self, per_destination_max: int = 1_000, count_max: int = 10_000) -> None:
+        self._idle: dict[DestinationT, deque[StreamT]] = {}
+        self._per_destination_max = per_destination_max
         self._count_max = count_max
         self._count = 0
 
-    def take(self, place: Place) -> Kept | None:
+    def take(self, destination: DestinationT) -> StreamT | None:
         """Return one that is still good."""
-        while waiting := self._idle.get(place):
-            stream = waiting.pop()
+        while idle := self._idle.get(destination):
+            stream = idle.pop()
             self._count -= 1
-            if stream.quiet():
+            if stream.is_reusable():
                 return stream
             stream.close()
         return None
 
-    def keep(self, place: Place, stream: Kept) -> None:
+    def put(self, destination: DestinationT, stream: StreamT) -> None:
         """Let a connection idle, or close it if enough do."""
-        waiting = self._idle.setdefault(place, deque())
-        if len(waiting) >= self._place_max or self._count >= self._count_max:
+        idle = self._idle.setdefault(destination, deque())
+        if len(idle) >= self._per_destination_max or self._count >= self._count_max:
             stream.close()
             return
         stream.idle_since_s = trio.current_time()
-        waiting.append(stream)
+        idle.append(stream)
         self._count += 1
 
     def close(self, before_s: float = inf) -> None:
         """End those that have idled since before that time."""
-        for place, waiting in list(self._idle.items()):
-            while waiting and waiting[0].idle_since_s <= before_s:
-                waiting.popleft().close()
+        for destination, idle in list(self._idle.items()):
+            while idle and idle[0].idle_since_s <= before_s:
+                idle.popleft().close()
                 self._count -= 1
-            if not waiting:
-                del self._idle[place]
+            if not idle:
+                del self._idle[destination]

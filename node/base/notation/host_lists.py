@@ -25,15 +25,15 @@ def expand_hosts(text: str, field: str = "nodelist") -> list[str]:
 
 def compress_hosts(hosts: Iterable[str]) -> str:
     """Write names as a host list, sorted by name and number, as `squeue` does."""
-    return _written(sorted(set(map(_parts, hosts))))
+    return _format_hosts(sorted(set(map(_split_host, hosts))))
 
 
 def hosts_in_order(hosts: Iterable[str]) -> str:
     """Write names as a host list that keeps their order."""
-    return _written(dict.fromkeys(map(_parts, hosts)))
+    return _format_hosts(dict.fromkeys(map(_split_host, hosts)))
 
 
-def runs_of(numbers: list[int]) -> Iterator[tuple[int, int]]:
+def consecutive_runs(numbers: list[int]) -> Iterator[tuple[int, int]]:
     """Yield (first, last) of each run of numbers without a gap."""
     start = 0
     for index in range(1, len(numbers) + 1):
@@ -42,7 +42,7 @@ def runs_of(numbers: list[int]) -> Iterator[tuple[int, int]]:
             start = index
 
 
-def _parts(host: str) -> tuple[bool, str, str, int, int]:
+def _split_host(host: str) -> tuple[bool, str, str, int, int]:
     """Split a name into its group and its number. Names without a number come first."""
     match = _NUMBERED.fullmatch(host)
     if match is None:
@@ -51,25 +51,27 @@ def _parts(host: str) -> tuple[bool, str, str, int, int]:
     return True, match[1], match[3], len(match[2]) if match[2].startswith("0") else 1, int(match[2])
 
 
-def _written(hosts: Iterable[tuple[bool, str, str, int, int]]) -> str:
+def _format_hosts(hosts: Iterable[tuple[bool, str, str, int, int]]) -> str:
     groups = groupby(hosts, lambda host: host[:4])
-    return ",".join(_group(alike, [host[4] for host in group]) for alike, group in groups)
+    return ",".join(_format_group(pattern, [host[4] for host in group]) for pattern, group in groups)
 
 
-def _group(alike: tuple[bool, str, str, int], numbers: list[int]) -> str:
-    numbered, before, after, width = alike
+def _format_group(pattern: tuple[bool, str, str, int], numbers: list[int]) -> str:
+    numbered, before, after, width = pattern
     if not numbered:
         return before
-    runs = [f"{first:0{width}}" + (f"-{last:0{width}}" if last > first else "") for first, last in runs_of(numbers)]
+    runs = [
+        f"{first:0{width}}" + (f"-{last:0{width}}" if last > first else "") for first, last in consecutive_runs(numbers)
+    ]
     inner = ",".join(runs)
     return f"{before}{inner}{after}" if len(numbers) == 1 else f"{before}[{inner}]{after}"
 
 
 def _split_outside_brackets(text: str) -> list[str]:
     parts, depth, start = [], 0, 0
-    for index, letter in enumerate(text):
-        depth += (letter == "[") - (letter == "]")
-        if letter == "," and depth == 0:
+    for index, char in enumerate(text):
+        depth += (char == "[") - (char == "]")
+        if char == "," and depth == 0:
             parts.append(text[start:index])
             start = index + 1
     return [part.strip() for part in (*parts, text[start:]) if part.strip()]
@@ -78,15 +80,15 @@ def _split_outside_brackets(text: str) -> list[str]:
 def _expand(part: str, text: str, field: str) -> list[str]:
     before, bracket, rest = part.partition("[")
     if not bracket:
-        if "]" in part or any(letter.isspace() for letter in part):
+        if "]" in part or any(char.isspace() for char in part):
             raise InvalidValue(field, text, HOSTS_EXPECTED)
         return [part]
     inner, closed, after = rest.partition("]")
     if not closed or not inner:
         raise InvalidValue(field, text, HOSTS_EXPECTED)
     numbers: list[str] = []
-    for each in inner.split(","):
-        first, _, last = each.partition("-")
+    for item in inner.split(","):
+        first, _, last = item.partition("-")
         last = last or first
         if not (first.isdecimal() and last.isdecimal()) or int(last) - int(first) not in range(HOSTS_MAX):
             raise InvalidValue(field, text, HOSTS_EXPECTED)
@@ -99,7 +101,7 @@ def _expand(part: str, text: str, field: str) -> list[str]:
     return [before + number + tail for number in numbers for tail in tails]
 
 
-def repeated(counts: Sequence[int]) -> str:
+def format_repeated_counts(counts: Sequence[int]) -> str:
     """Write counts as Slurm does: `2(x3),1`."""
     groups: list[list[int]] = []
     for count in counts:

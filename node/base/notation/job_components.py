@@ -12,7 +12,7 @@ from typing import NamedTuple
 from node.base.notation.host_lists import hosts_in_order
 
 VARIABLE = "FOFOCA_COMPONENTS"
-OF_ONE = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK")
+COMPONENT_VARIABLES = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK")
 """Variables that each component has. Without a component's number they describe the first one."""
 
 
@@ -24,7 +24,7 @@ class Component(NamedTuple):
     cpus_per_task: int
 
 
-def write_components(components: Iterable[Component]) -> str:
+def format_components(components: Iterable[Component]) -> str:
     """Return `NODESxTASKSxCPUS,...`."""
     return ",".join("x".join(map(str, each)) for each in components)
 
@@ -33,15 +33,15 @@ def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
     """Return the environment variables that describe its components to a job."""
     components = [Component(*map(int, each.split("x"))) for each in text.split(",")]
     env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
-    for place, each in enumerate(components):
+    for index, each in enumerate(components):
         names = hosts_in_order(nodes[first : first + each.nodes])
         first += each.nodes
-        told = dict(zip(OF_ONE, (names, each.nodes, each.tasks, each.cpus_per_task), strict=True))
-        env |= {f"SLURM_{name}_HET_GROUP_{place}": str(value) for name, value in {**told, "JOB_ID": job}.items()}
-    env |= of_component(env, 0)
+        values = dict(zip(COMPONENT_VARIABLES, (names, each.nodes, each.tasks, each.cpus_per_task), strict=True))
+        env |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in {**values, "JOB_ID": job}.items()}
+    env |= component_variables(env, 0)
     return {**env, "SLURM_NNODES": str(components[0].nodes), "SLURM_NPROCS": str(components[0].tasks)}
 
 
-def of_component(told: Mapping[str, str], place: int) -> dict[str, str]:
+def component_variables(env: Mapping[str, str], index: int) -> dict[str, str]:
     """Return the variables by which a step finds the nodes of one component. KeyError if there is no such component."""
-    return {f"SLURM_{name}": told[f"SLURM_{name}_HET_GROUP_{place}"] for name in OF_ONE}
+    return {f"SLURM_{name}": env[f"SLURM_{name}_HET_GROUP_{index}"] for name in COMPONENT_VARIABLES}

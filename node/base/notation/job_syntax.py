@@ -14,9 +14,9 @@ DEPENDENCY_EXPECTED = (
     f"Use KIND:ID[:ID...], where KIND is one of {', '.join(KINDS)}. "
     "Separate several dependencies with ',' (all must be met) or '?' (any must be met)."
 )
-_WHOM = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
+_TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 WARN_DEFAULT = "60s"
-OCCASIONS = {
+MAIL_TYPE_EVENTS = {
     "NONE": (), "BEGIN": ("begin",), "END": ("end",), "FAIL": ("fail",), "REQUEUE": ("requeue",),
     "ALL": ("begin", "end", "fail", "requeue"),
     "TIME_LIMIT": ("fail",), "INVALID_DEPEND": ("fail",),
@@ -34,7 +34,7 @@ def job_name(text: str) -> str:
     return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"
 
 
-def counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[str, int]:
+def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[str, int]:
     """Read NAME[:COUNT] several times, or with types gpu:a100:2; without a count it is one."""
     by_name: dict[str, int] = {}
     for pair in pairs:
@@ -54,25 +54,25 @@ def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
     if "," in text and "?" in text:
         raise InvalidValue("dependency", text, "Separate dependencies with either ',' or '?', not both.")
     parts = [part.strip() for part in re.split(r"[,?]", text)]
-    single = {"singleton": True} if "singleton" in parts and "?" not in text else {}
+    singleton = {"singleton": True} if "singleton" in parts and "?" not in text else {}
     dependencies = [
-        each for part in parts if not (single and part == "singleton") for each in _dependencies(part, text, unit)
+        each for part in parts if not (singleton and part == "singleton") for each in _dependencies(part, text, unit)
     ]
-    after = [each for place, each in enumerate(dependencies) if each not in dependencies[:place]]
-    if single:
-        return single | ({"after": after} if after else {})
+    after = [each for index, each in enumerate(dependencies) if each not in dependencies[:index]]
+    if singleton:
+        return singleton | ({"after": after} if after else {})
     return {"after": after, "after_any": True} if "?" in text else {"after": after}
 
 
 def _dependencies(part: str, text: str, unit: str) -> list[dict[str, Any]]:
-    kind, *whom = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
-    if kind not in KINDS or not whom:
+    kind, *targets = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
+    if kind not in KINDS or not targets:
         raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
-    return [_dependency(kind, each, text, unit) for each in whom]
+    return [_dependency(kind, each, text, unit) for each in targets]
 
 
-def _dependency(kind: str, whom: str, text: str, unit: str) -> dict[str, Any]:
-    match = _WHOM.fullmatch(whom)
+def _dependency(kind: str, target: str, text: str, unit: str) -> dict[str, Any]:
+    match = _TARGET.fullmatch(target)
     if match is None:
         raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
     from node.base.notation.task_ranges import parse_job
@@ -94,29 +94,29 @@ def parse_warning(text: str | None) -> dict[str, Any]:
     """Parse `B:USR1@60`, as in sbatch's `--signal`; seconds if no unit is given."""
     if not text:
         return {}
-    where, colon, rest = text.rpartition(":")
-    if colon and where != "B":
+    prefix, colon, rest = text.rpartition(":")
+    if colon and prefix != "B":
         raise InvalidValue("signal", text, "Use NAME@TIME or B:NAME@TIME, such as USR1@60.")
     from node.base.notation.quantities import parse_duration
 
     name, _, time = rest.partition("@")
-    warning = {"warn_signal": read_signal(name, "signal"), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
+    warning = {"warn_signal": parse_signal(name, "signal"), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
     return {**warning, "warn_alone": True} if colon else warning
 
 
-def parse_occasions(text: str) -> list[str]:
+def parse_mail_types(text: str) -> list[str]:
     """Parse `END,FAIL`, as in sbatch's `--mail-type`: the events to notify of, none for NONE.
 
     Notifications about used-up time and staged-out data are not supported.
     """
     words = [word.strip().upper() for word in text.split(",")]
     for word in words:
-        if word not in OCCASIONS:
+        if word not in MAIL_TYPE_EVENTS:
             raise InvalidValue("mail-type", text, "Use NONE, or one or more of BEGIN, END, FAIL, REQUEUE and ALL.")
-    return list(dict.fromkeys(each for word in words for each in OCCASIONS[word]))
+    return list(dict.fromkeys(each for word in words for each in MAIL_TYPE_EVENTS[word]))
 
 
-def read_signal(text: str, option: str) -> str:
+def parse_signal(text: str, option: str) -> str:
     """Return the name by which a job has a signal; InvalidValue."""
     if not (name := signal_name(text)):
         from scheduler.model.spec.life import SIGNALS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 
-def is_systemds(text: str) -> bool:
+def is_systemd_halt_signal(text: str) -> bool:
     """Whether it is the signal that halts systemd, as images and Compose files write it."""
     return text.strip().upper().removeprefix("SIG") in ("RTMIN+3", "37")
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from node.base.errors import InvalidValue
 from scheduler.model.job_id import element_id
-from scheduler.model.ranges import Ranges, joined
+from scheduler.model.ranges import Ranges, union_ranges
 
 if TYPE_CHECKING:
     from scheduler.model.job import ArrayRange
@@ -77,7 +77,7 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
         ranges += [(first, last)] if step == 1 else [(each, each) for each in range(first, last + 1, step)]
         if len(ranges) > PARTS_MAX:
             raise InvalidValue(field, text, f"The list can have at most {PARTS_MAX:,} parts.")
-    return joined(ranges)
+    return union_ranges(ranges)
 
 
 def format_ranges(ranges: Ranges) -> str:

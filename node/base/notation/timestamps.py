@@ -28,7 +28,7 @@ _PART = re.compile(
 )
 
 
-def read_moment(text: str, field: str, now_unix_s: float, *, past: bool = False) -> float:
+def parse_timestamp(text: str, field: str, now_unix_s: float, *, past: bool = False) -> float:
     """Return seconds since 1970; InvalidValue. Without a day the next such time is meant, with `past` the last."""
     if match := _RELATIVE.fullmatch(text.replace(" ", "")):
         shift_s = int(match[2] or 0) * _UNITS[(match[3] or "")[:1].lower()]
@@ -38,7 +38,7 @@ def read_moment(text: str, field: str, now_unix_s: float, *, past: bool = False)
     if re.fullmatch(r"uts\d{7,11}", text, re.ASCII):
         return float(text[3:])
     try:
-        return _read(text, datetime.fromtimestamp(now_unix_s), past).timestamp()
+        return _parse_datetime(text, datetime.fromtimestamp(now_unix_s), past).timestamp()
     except (ValueError, KeyError, OverflowError):
         raise InvalidValue(field, text, EXPECTED) from None
 
@@ -56,12 +56,12 @@ def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
     with suppress(ValueError):
         return datetime.fromisoformat(text).timestamp()
     if _PART.fullmatch(text) and ":" in text:
-        moment = read_moment(text, field, now_unix_s, past=True)
-        return moment if moment <= now_unix_s else moment - 86_400.0
+        timestamp = parse_timestamp(text, field, now_unix_s, past=True)
+        return timestamp if timestamp <= now_unix_s else timestamp - 86_400.0
     raise InvalidValue(field, text, "Use an age or a point in time, such as 10m, 16:30 or 2027-01-31T16:30.")
 
 
-def _read(text: str, now: datetime, past: bool) -> datetime:
+def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
     """Build a moment from a date and a time, either of which may be missing. Raises ValueError, KeyError."""
     day, clock, has_year = None, None, True
     rest = text.strip()
@@ -85,18 +85,18 @@ def _read(text: str, now: datetime, past: bool) -> datetime:
     if day is None and clock is None:
         raise ValueError(text)
     hour, minute, second = clock or (0, 0, 0)
-    moment = (day or now).replace(hour=hour, minute=minute, second=second, microsecond=0)
-    if day is None and moment <= now and not past:
-        return moment + timedelta(days=1)
-    if not has_year and (moment > now if past else moment <= now):
-        return moment.replace(year=moment.year + (-1 if past else 1))
-    return moment
+    timestamp = (day or now).replace(hour=hour, minute=minute, second=second, microsecond=0)
+    if day is None and timestamp <= now and not past:
+        return timestamp + timedelta(days=1)
+    if not has_year and (timestamp > now if past else timestamp <= now):
+        return timestamp.replace(year=timestamp.year + (-1 if past else 1))
+    return timestamp
 
 
-def _hour(hour: int, half: str) -> int:
+def _hour(hour: int, meridiem: str) -> int:
     """Return the hour of 24; with `am` or `pm` the text has one of 12."""
-    if not half:
+    if not meridiem:
         return hour
     if not 1 <= hour <= 12:
         raise ValueError(hour)
-    return hour % 12 + 12 * (half.lower() == "pm")
+    return hour % 12 + 12 * (meridiem.lower() == "pm")

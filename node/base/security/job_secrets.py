@@ -14,7 +14,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import SECRET_BYTES_MAX, Config, Files, Secret
 
 PURPOSE = "job secrets"
-_NONE = Files()
+_NO_FILES = Files()
 _Kind = TypeVar("_Kind", Secret, Config)
 
 
@@ -28,7 +28,7 @@ class JobSecrets:
     def __init__(self, ring: KeyRing | None) -> None:
         self._box = SecretBox(ring, PURPOSE)
 
-    def seal(self, owner: str, spec: JobSpec, known: Files = _NONE) -> JobSpec:
+    def encrypt(self, owner: str, spec: JobSpec, existing: Files = _NO_FILES) -> JobSpec:
         """Return the spec with its secrets and configs sealed. Raises InvalidValue, which never quotes a secret.
 
         A sealed one among the `known` is returned as it is, so that the same spec gives the same result again.
@@ -36,34 +36,34 @@ class JobSecrets:
         files = spec.files
         if not files.secrets and not files.configs:
             return spec
-        seals = {each.name: each.sealed for each in known.secrets}
-        seals |= {each.target: each.sealed for each in known.configs}
+        ciphertexts = {each.name: each.sealed for each in existing.secrets}
+        ciphertexts |= {each.target: each.sealed for each in existing.configs}
         files = msgspec.structs.replace(
             files,
-            secrets=tuple(self._sealed(owner, "files.secrets", each, seals) for each in files.secrets),
-            configs=tuple(self._sealed(owner, "files.configs", each, seals) for each in files.configs),
+            secrets=tuple(self._encrypt_one(owner, "files.secrets", each, ciphertexts) for each in files.secrets),
+            configs=tuple(self._encrypt_one(owner, "files.configs", each, ciphertexts) for each in files.configs),
         )
         return msgspec.structs.replace(spec, files=files)
 
-    def open(self, owner: str, secret: Secret | Config) -> bytes:
+    def decrypt(self, owner: str, secret: Secret | Config) -> bytes:
         """Return the content of a sealed secret. Raises SecretUnreadable."""
-        content = self._box.open(secret.sealed, _context(owner, secret.path))
+        content = self._box.decrypt(secret.sealed, _context(owner, secret.path))
         if content is not None:
             return content
         raise SecretUnreadable(
             f"Cannot decrypt secret {secret.path}: the key that encrypted it was removed. Submit the job again."
         )
 
-    def _is_same(self, owner: str, secret: Secret | Config, known: bytes) -> bool:
+    def _is_same(self, owner: str, secret: Secret | Config, existing: bytes) -> bool:
         if secret.sealed:
-            return secret.sealed == known
-        return self._box.open(known, _context(owner, secret.path)) == secret.content
+            return secret.sealed == existing
+        return self._box.decrypt(existing, _context(owner, secret.path)) == secret.content
 
-    def _sealed(self, owner: str, part: str, secret: _Kind, seals: Mapping[str, bytes]) -> _Kind:
+    def _encrypt_one(self, owner: str, part: str, secret: _Kind, ciphertexts: Mapping[str, bytes]) -> _Kind:
         field = f"{part} {secret.path[:64]}"
-        known = seals.get(secret.path)
-        if known is not None and self._is_same(owner, secret, known):
-            return msgspec.structs.replace(secret, content=b"", sealed=known)
+        existing = ciphertexts.get(secret.path)
+        if existing is not None and self._is_same(owner, secret, existing):
+            return msgspec.structs.replace(secret, content=b"", sealed=existing)
         if secret.sealed:
             raise InvalidValue(field, "sealed", "Send the plaintext content instead. The node encrypts it.")
         # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
@@ -77,8 +77,8 @@ class JobSecrets:
                 "(not shown)",
                 "This cluster has no key to encrypt it with. An operator must set cluster.key_file.",
             )
-        sealed = self._box.seal(secret.content, _context(owner, secret.path))
-        return msgspec.structs.replace(secret, content=b"", sealed=sealed)
+        ciphertext = self._box.encrypt(secret.content, _context(owner, secret.path))
+        return msgspec.structs.replace(secret, content=b"", sealed=ciphertext)
 
 
 def _context(owner: str, name: str) -> str:

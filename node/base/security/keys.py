@@ -24,7 +24,7 @@ from scheduler.text_encoding import decode_text
 
 FILE_BYTES_MAX = 4_096
 VERSION_LINE = re.compile(rb"# version (\d{1,18})")
-WHERE = "cluster.key_file"
+CONFIG_FIELD = "cluster.key_file"
 
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
@@ -59,16 +59,16 @@ def read_keys(path: Path) -> ClusterKeys:
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o077:
                 raise InvalidConfig(
-                    WHERE, str(path), f"Only the file's owner may have access to it. Run `chmod 600 {path}`."
+                    CONFIG_FIELD, str(path), f"Only the file's owner may have access to it. Run `chmod 600 {path}`."
                 )
             content = file.read(FILE_BYTES_MAX)
     except OSError as error:
-        raise InvalidConfig(WHERE, str(path), f"The file cannot be read: {error.strerror}.") from None
+        raise InvalidConfig(CONFIG_FIELD, str(path), f"The file cannot be read: {error.strerror}.") from None
     try:
         return _parse(decode_text(content).encode())
     except (binascii.Error, ValueError):
         raise InvalidConfig(
-            WHERE, str(path), f"The file must have 1 to {KEYS_MAX} lines, each with 32 random bytes in base64."
+            CONFIG_FIELD, str(path), f"The file must have 1 to {KEYS_MAX} lines, each with 32 random bytes in base64."
         ) from None
 
 
@@ -76,12 +76,12 @@ def write_keys(path: Path, keys: ClusterKeys) -> None:
     """Replace a key file in one step; blocks until it is durable. Raises OSError and leaves the old one."""
     lines = [b"# version %d" % keys.version, *(base64.b64encode(key) for key in keys.keys)]
     # Agents on one host may share a file; one at a time writes it.
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
+        fcntl.flock(directory_fd, fcntl.LOCK_EX)
         write_durably(path, b"\n".join(lines) + b"\n", mode=0o600)
     finally:
-        os.close(folder)
+        os.close(directory_fd)
 
 
 def parse_key(text: str | bytes) -> bytes:

@@ -25,22 +25,22 @@ class SecretBox:
         self._purpose = purpose
 
     @property
-    def usable(self) -> bool:
+    def has_key(self) -> bool:
         """Whether there is a key to seal with."""
         return self._ring is not None
 
-    def seal(self, content: bytes, whose: str) -> bytes:
+    def encrypt(self, content: bytes, context: str) -> bytes:
         """Return the content as only this cluster can read it."""
         assert self._ring is not None, "the caller checks `has_key` first"
         nonce = os.urandom(NONCE_BYTES)
-        return nonce + self._cipher(self._ring.keys[0]).encrypt(nonce, content, whose.encode())
+        return nonce + self._cipher(self._ring.keys[0]).encrypt(nonce, content, context.encode())
 
-    def open(self, sealed: bytes, whose: str) -> bytes | None:
+    def decrypt(self, encrypted: bytes, context: str) -> bytes | None:
         """Return the content; None if no key opens it for this owner."""
-        nonce, box = sealed[:NONCE_BYTES], sealed[NONCE_BYTES:]
+        nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
         for key in self._ring.keys if self._ring else ():
             try:
-                return self._cipher(key).decrypt(nonce, box, whose.encode())
+                return self._cipher(key).decrypt(nonce, ciphertext, context.encode())
             except (InvalidTag, ValueError):
                 continue
         return None

@@ -96,11 +96,11 @@ class Tokens:
         """Return a token. Raises InvalidValue, which names the name, role or lifetime that is wrong."""
         if not 1 <= lifetime_s <= LIFETIME_S_MAX:
             raise InvalidValue("lifetime", lifetime_s, "The lifetime must be from one second to ten years.")
-        issued, lasts = int(now_unix_s), int(lifetime_s)
+        issued, duration_s = int(now_unix_s), int(lifetime_s)
         # Two that a user gets in the same second would be one, and revoked together: some end a little sooner.
-        expires = issued + lasts - secrets.randbelow(lasts // 1000 + 1)
+        expires = issued + duration_s - secrets.randbelow(duration_s // 1000 + 1)
         payload = msgspec.msgpack.encode(_Payload(check_user_name(name), check_role(role), issued, expires))
-        return f"{PREFIX}.{_text(payload)}.{_text(mac_of(self._keys[0], payload))}"
+        return f"{PREFIX}.{_encode_base64(payload)}.{_encode_base64(mac_of(self._keys[0], payload))}"
 
     def read(self, token: str, now_unix_s: float) -> Claims:
         """Return the claims of a token. Raises MalformedToken, ForgedToken, ExpiredToken."""
@@ -158,14 +158,14 @@ def _split(token: str) -> tuple[bytes, bytes]:
             "Create a token with `fofoca token create`."
         )
     try:
-        return _bytes(parts[1]), _bytes(parts[2])
+        return _decode_base64(parts[1]), _decode_base64(parts[2])
     except (binascii.Error, UnicodeEncodeError):
         raise MalformedToken("The token is corrupt. Copy the whole token again.") from None
 
 
-def _text(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode("ascii")
 
 
-def _bytes(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), altchars=b"-_", validate=True)

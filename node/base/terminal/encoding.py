@@ -9,7 +9,7 @@ import sys
 ERRORS = "fofoca-question-marks"
 
 
-def print_any_text() -> None:
+def configure_stdout_encoding() -> None:
     """Let standard output accept any text."""
     out = sys.stdout
     if isinstance(out, io.TextIOWrapper) and out.encoding.lower() != "utf-8":
@@ -20,5 +20,7 @@ def print_any_text() -> None:
 def _question_marks(error: UnicodeError) -> tuple[bytes, int]:
     """Write undecodable bytes of file names and arguments, which Python keeps as surrogates, unchanged."""
     assert isinstance(error, UnicodeEncodeError)
-    letters = error.object[error.start : error.end]
-    return b"".join(bytes([ord(each) & 0xFF]) if "\udc80" <= each <= "\udcff" else b"?" for each in letters), error.end
+    characters = error.object[error.start : error.end]
+    return b"".join(
+        bytes([ord(each) & 0xFF]) if "\udc80" <= each <= "\udcff" else b"?" for each in characters
+    ), error.end

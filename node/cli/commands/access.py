@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents, Answer
+from node.base.client.api_client import Agents, ApiResponse
 from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.cli import connect, output
@@ -19,7 +19,7 @@ from node.cli.commands.users import describe_workloads
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import KEY, TOKEN
 
-USUAL_KEY_FILE = Path("/etc/fofoca/cluster.key")
+DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 KEY_TABLE = output.table(NODE="name", SEALS="seals", OPENS_TOO=lambda node: " ".join(node["ids"][1:]), NOTE="why")
 ROLES = ("user", "operator", "admin", "door")
 
@@ -51,7 +51,7 @@ def keys_create(path: Path) -> None:
 @keys.command("add", short_help="Add a key on every node.")
 @click.argument("path", metavar="[FILE]", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--new", is_flag=True, help="Generate the key on the node, so that the client does not send it.")
-@connect.asks_node
+@connect.connection_options
 def keys_add(path: Path | None, new: bool) -> None:
     """Have every live node open what is sealed under one more key: a new one, or a key file's first; print its id."""
     import base64
@@ -61,49 +61,49 @@ def keys_add(path: Path | None, new: bool) -> None:
     if new == (path is not None):
         raise CommandError("Specify either FILE or --new.")
     key = "new" if path is None else base64.b64encode(read_keys(path).primary).decode()
-    answer = _order({"add": key})
-    print(answer["id"])
-    _check_all_have(answer)
+    response = _change_keys({"add": key})
+    print(response["id"])
+    _check_applied_everywhere(response)
 
 
 @keys.command("use", short_help="Make a key the primary key.")
 @click.argument("key_id", type=KEY, metavar="ID")
-@connect.asks_node
+@connect.connection_options
 def keys_use(key_id: str) -> None:
     """Have every live node seal and sign under a key that all of them have; refused while one of them lacks it."""
-    _check_all_have(_order({"use": key_id}))
+    _check_applied_everywhere(_change_keys({"use": key_id}))
 
 
 @keys.command("remove", short_help="Remove a key from every node.")
 @click.argument("key_id", type=KEY, metavar="ID")
-@connect.asks_node
+@connect.connection_options
 def keys_remove(key_id: str) -> None:
     """Have every live node forget a key, and with it the tokens signed under it.
 
     A node that is down at the moment and knows no newer key is not heard any more when it comes back.
     """
-    _check_all_have(_order({"remove": key_id}))
+    _check_applied_everywhere(_change_keys({"remove": key_id}))
 
 
 @keys.command("list", short_help="List the key IDs on each node.")
-@output.told(lambda answer: KEY_TABLE(answer["nodes"]))
-@connect.asks_node
+@output.json_option(lambda response: KEY_TABLE(response["nodes"]))
+@connect.connection_options
 def keys_list() -> Any:
     """Show which keys every node holds, by their ids, and which one seals. The keys themselves are never shown."""
     return connect.agents().get("/v1/keys").json()
 
 
-def _order(order: dict[str, str]) -> Any:
-    return connect.agents().post("/v1/keys", order).json()
+def _change_keys(change: dict[str, str]) -> Any:
+    return connect.agents().post("/v1/keys", change).json()
 
 
-def _check_all_have(answer: dict[str, Any]) -> None:
+def _check_applied_everywhere(response: dict[str, Any]) -> None:
     """Name the nodes that the order did not reach, also those that are down: they matter before a key is removed."""
-    for node in answer["nodes"]:
-        if node["why"] and node["name"] not in answer["lacking"]:
+    for node in response["nodes"]:
+        if node["why"] and node["name"] not in response["lacking"]:
             print(f"fofoca: {node['name']} was {node['why']}", file=sys.stderr)
-    if answer["lacking"]:
-        names = ", ".join(answer["lacking"])
+    if response["lacking"]:
+        names = ", ".join(response["lacking"])
         raise CommandError(f"The change was not applied on {names}. Run the command again.", TASK_FAILED)
 
 
@@ -113,7 +113,7 @@ def token() -> None:
 
 
 @token.command("list", short_help="List the tokens in use.")
-@output.told(
+@output.json_option(
     output.table(
         ID="id",
         USER="name",
@@ -122,7 +122,7 @@ def token() -> None:
         EXPIRES=lambda token: _day(token["expires_unix_s"]),
     )
 )
-@connect.asks_node
+@connect.connection_options
 def token_list() -> Any:
     """Show the tokens that were shown to any node and are good still, by their ids; administrators see everybody's."""
     return connect.agents().get("/v1/tokens").json()
@@ -134,7 +134,7 @@ def _day(unix_s: float) -> str:
 
 @token.command("revoke", short_help="Revoke tokens before they expire.")
 @click.argument("ids", type=TOKEN, metavar="ID...", nargs=-1, required=True)
-@connect.asks_node
+@connect.connection_options
 def token_revoke(ids: tuple[str, ...]) -> None:
     """Have tokens open nothing any more, on all nodes at once: by their ids, which `create` tells and `list` shows, or
     by the tokens themselves.
@@ -143,10 +143,10 @@ def token_revoke(ids: tuple[str, ...]) -> None:
     are listed. `fofoca user suspend` stops them.
     """
     for each in ids:
-        answer = _revoke(each, connect.agents())
-        if missing := answer.missing:
+        response = _revoke(each, connect.agents())
+        if missing := response.missing:
             print(f"fofoca: No response from {missing}. The revocation will be delivered later.", file=sys.stderr)
-        revoked = answer.json()
+        revoked = response.json()
         if lines := describe_workloads(revoked.get("workloads", {})):
             name = revoked["name"]
             advice = f"To stop them without deleting anything, an operator can run `fofoca user suspend {name}`."
@@ -156,7 +156,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
             print("fofoca: No node has seen this token. If it exists, it is now revoked.", file=sys.stderr)
 
 
-def _revoke(text: str, agents: Agents) -> Answer:
+def _revoke(text: str, agents: Agents) -> ApiResponse:
     """Revoke a token by its id, or by itself. A token is never put into a request's path, only its id."""
     from node.base.security.tokens import PREFIX, id_of
 
@@ -164,7 +164,7 @@ def _revoke(text: str, agents: Agents) -> Answer:
         return agents.delete(f"/v1/tokens/{quote(text, safe='')}")
     path = f"/v1/tokens/{id_of(text)}"
     try:
-        return agents.showing(text).delete(path)
+        return agents.with_token(text).delete(path)
     except ApiProblem as problem:
         if problem.status not in (401, 403):
             raise
@@ -178,7 +178,7 @@ def _revoke(text: str, agents: Agents) -> Answer:
 @click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long the token is valid.")
 @click.option(
     "--key", "path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
-    help=f"Cluster key file. [default: the lab's key, or {USUAL_KEY_FILE}]",
+    help=f"Cluster key file. [default: the lab's key, or {DEFAULT_KEY_FILE}]",
 )  # fmt: skip
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
     """Print a new token for the user NAME: set FOFOCA_TOKEN to it.
@@ -193,13 +193,13 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
             "Specify the user exactly once, either as NAME or with --user NAME.", click.get_current_context()
         )
     key = read_keys(path or _key_file()).primary
-    made = Tokens(key).create(name or user or "", role, time.time(), parse_duration(lifetime, "lifetime"))
-    print(made, flush=True)
-    print(f"fofoca: To revoke this token, run `fofoca token revoke {id_of(made)}`.", file=sys.stderr)
+    new_token = Tokens(key).create(name or user or "", role, time.time(), parse_duration(lifetime, "lifetime"))
+    print(new_token, flush=True)
+    print(f"fofoca: To revoke this token, run `fofoca token revoke {id_of(new_token)}`.", file=sys.stderr)
 
 
 def _key_file() -> Path:
     from node.lab import layout
 
-    of_lab = layout.key_path()
-    return of_lab if os.access(of_lab, os.R_OK) else USUAL_KEY_FILE
+    lab_key_file = layout.key_path()
+    return lab_key_file if os.access(lab_key_file, os.R_OK) else DEFAULT_KEY_FILE

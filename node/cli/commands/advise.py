@@ -13,14 +13,14 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import connect, output
 
-WORTH = 0.1
+MIN_RELATIVE_CHANGE = 0.1
 """Changes of less than a tenth of what is asked for are not worth it."""
 
 
 @click.command()
 @click.option("--apply", is_flag=True, help="Apply the recommendations to services. Batch jobs are not changed.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def advise(apply: bool, as_json: bool) -> None:
     """Say what running jobs ask for, what they were seen to need, and what to ask for instead.
 
@@ -28,11 +28,11 @@ def advise(apply: bool, as_json: bool) -> None:
     a task after an hour.
     """
     agents = connect.agents()
-    answer = agents.get("/v1/advice")
-    if missing := answer.missing:
+    response = agents.get("/v1/advice")
+    if missing := response.missing:
         print(f"fofoca: No response from {missing}. Tasks running there are not included.", file=sys.stderr)
-    rows: list[dict[str, Any]] = answer.json()
-    advised = sorted(filter(_is_worth_it, rows), key=lambda row: -_freed(row)["cpu_milli"])
+    rows: list[dict[str, Any]] = response.json()
+    advised = sorted(filter(_is_significant, rows), key=lambda row: -_freed(row)["cpu_milli"])
     if as_json:
         output.print_json(rows)
     else:
@@ -49,19 +49,19 @@ def _print(rows: list[dict[str, Any]], advised: list[dict[str, Any]]) -> None:
         sums = [
             [sum(max(0, sign * each) for each in column) for column in zip(*freed, strict=True)] for sign in (1, -1)
         ]
-        told = zip(sums, ("would be freed", "more would be requested"), strict=True)
-        print("Total:", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in told if any(both)))
+        totals = zip(sums, ("would be freed", "more would be requested"), strict=True)
+        print("Total:", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in totals if any(both)))
     else:
         young = sum(row["ask_cpu_milli"] is None for row in rows)
-        why = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
-        print("No recommendations" + (why if rows else ": no job has run for more than a few minutes"))
+        reason = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
+        print("No recommendations" + (reason if rows else ": no job has run for more than a few minutes"))
 
 
-def _is_worth_it(row: dict[str, Any]) -> bool:
+def _is_significant(row: dict[str, Any]) -> bool:
     if row["ask_cpu_milli"] is None:
         return False
     freed = _freed(row)
-    return any(abs(freed[name]) > WORTH * row["tasks"] * row[name] for name in freed)
+    return any(abs(freed[name]) > MIN_RELATIVE_CHANGE * row["tasks"] * row[name] for name in freed)
 
 
 def _freed(row: dict[str, Any]) -> dict[str, int]:
@@ -69,11 +69,13 @@ def _freed(row: dict[str, Any]) -> dict[str, int]:
 
 
 def _line(row: dict[str, Any]) -> str:
-    asks = _amounts(row["cpu_milli"], row["memory_bytes"])
+    requested = _amounts(row["cpu_milli"], row["memory_bytes"])
     needs = _amounts(row["needs_cpu_milli"], row["needs_memory_bytes"])
-    better = _amounts(row["ask_cpu_milli"], row["ask_memory_bytes"])
-    many = f" ({row['tasks']} tasks)" if row["tasks"] > 1 else ""
-    return f"{row['job']} {row['name']}{many}: requests {asks}, needs {needs}; recommended: {better}"
+    recommended = _amounts(row["ask_cpu_milli"], row["ask_memory_bytes"])
+    task_count_text = f" ({row['tasks']} tasks)" if row["tasks"] > 1 else ""
+    return (
+        f"{row['job']} {row['name']}{task_count_text}: requests {requested}, needs {needs}; recommended: {recommended}"
+    )
 
 
 def _amounts(cpu_milli: int, memory_bytes: int) -> str:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from node.cli.local_config import USUAL
+from node.cli.local_config import DEFAULT_CONFIG_PATH
 from node.cli.run_agent import run_agent
 
 
 @click.command()
 @click.option(
-    "--config", "path", metavar="FILE", default=USUAL, show_default=True,
+    "--config", "path", metavar="FILE", default=DEFAULT_CONFIG_PATH, show_default=True,
     type=click.Path(dir_okay=False, path_type=Path), help="Configuration file. See docs/config.md for all fields.",
 )  # fmt: skip
 @click.option("--check", is_flag=True, help="Validate the configuration and exit.")

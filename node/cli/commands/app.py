@@ -22,8 +22,8 @@ def app() -> None:
 
 
 @app.command("list", short_help="List applications.")
-@output.told(APPLICATIONS)
-@connect.asks_node
+@output.json_option(APPLICATIONS)
+@connect.connection_options
 def list_apps() -> Any:
     """List the applications, with their options; the first value of an option is its default."""
     return connect.agents().get("/v1/applications").json()
@@ -31,18 +31,18 @@ def list_apps() -> Any:
 
 @app.command("show", short_help="Show an application.")
 @click.argument("name")
-@output.told(lambda application: _print_application(application))
-@connect.asks_node
+@output.json_option(lambda application: _print_application(application))
+@connect.connection_options
 def show_app(name: str) -> Any:
     """Show an application as its catalogue has it."""
     applications = connect.agents().get("/v1/applications").json()
-    one = next((each for each in applications if each["name"] == name), None)
-    if one is None:
+    match = next((each for each in applications if each["name"] == name), None)
+    if match is None:
         raise CommandError(
             f"Application {name!r} not found. Available applications: "
             f"{', '.join(each['name'] for each in applications)}."
         )
-    return one
+    return match
 
 
 def _print_application(application: dict[str, Any]) -> None:

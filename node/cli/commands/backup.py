@@ -11,26 +11,26 @@ import click
 
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.cli.local_config import config_option, own_config
-from node.cli.progress import counted
+from node.cli.local_config import config_option, load_local_config
+from node.cli.progress import with_progress
 from scheduler.core.clock import format_time
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig
-    from node.ledger.home_record import Place
+    from node.ledger.home_record import RecordLocator
     from node.ledger.replacement import Repair
 
 BACKUP_TIMEOUT_S = 600.0
 LOST_SHOWN_MAX = 20
-SHOWN = ("jobs", "tasks", "settings", "sites")
+SHOWN_TABLES = ("jobs", "tasks", "settings", "sites")
 """The tables whose rows mean something to operators."""
 
 
 @click.command(short_help="Back up the ledger of a running agent.")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def backup(path: Path, as_json: bool) -> None:
     """Write the ledger of the agent that is asked to FILE, as it is now: the jobs of this home, and the cluster's
     settings. The agent goes on meanwhile. For administrators: it holds every job's command and environment.
@@ -40,17 +40,17 @@ def backup(path: Path, as_json: bool) -> None:
     chunks = connect.agents().get_stream("/v1/node/backup", BACKUP_TIMEOUT_S)
     new = path.with_name(f".{path.name}.new")
     try:
-        output.write_whole(new, counted(chunks, "Downloading the ledger: "), 0o600)
-        made = read_backup(new)  # before an older backup goes for it
+        output.write_atomically(new, with_progress(chunks, "Downloading the ledger: "), 0o600)
+        snapshot = read_backup(new)  # before an older backup goes for it
         new.replace(path)
     finally:
         new.unlink(missing_ok=True)
-    of, size_bytes = made.origin.node if made.origin else "", path.stat().st_size
+    origin_node, size_bytes = snapshot.origin.node if snapshot.origin else "", path.stat().st_size
     if as_json:
-        rows = {table: len(made.rows.get(table, {})) for table in SHOWN}
-        output.print_json({"file": str(path), "node": of, "size_bytes": size_bytes, **rows})
+        rows = {table: len(snapshot.rows.get(table, {})) for table in SHOWN_TABLES}
+        output.print_json({"file": str(path), "node": origin_node, "size_bytes": size_bytes, **rows})
     else:
-        print(f"{path}: {_kept(made.rows)} from {of}, {output.size(size_bytes)}")
+        print(f"{path}: {_format_row_counts(snapshot.rows)} from {origin_node}, {output.size(size_bytes)}")
 
 
 @click.command(short_help="Restore the ledger from a backup.")
@@ -65,20 +65,23 @@ def restore(path: Path, config: Path | None) -> None:
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
 
-    settings = own_config(config)
+    settings = load_local_config(config)
     if settings.ledger.kind == "etcd":
         raise CommandError(
             f"Cannot restore the ledger of {settings.node_name}: it is stored in etcd. Use `etcdctl snapshot restore`."
         )
-    if _place(settings).etcd is not None:
+    if _ledger_location(settings).etcd is not None:
         raise CommandError(
             f"Cannot restore the ledger of {settings.node_name}: it is replicated across several hosts, so the backup "
             "would be ignored. Run `fofoca cluster protect --off` first to store each ledger on its own host."
         )
-    back, former = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
-    when = format_time(back.origin.unix_s) if back.origin else "the backup"
-    print(f"Restored the ledger of {settings.node_name} from {when}: {_kept(back.rows)}. Start the agent now.")
-    _tell_of(former)
+    restored, previous = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
+    when = format_time(restored.origin.unix_s) if restored.origin else "the backup"
+    print(
+        f"Restored the ledger of {settings.node_name} from {when}: {_format_row_counts(restored.rows)}. "
+        "Start the agent now."
+    )
+    _print_previous_ledger(previous)
 
 
 @click.command(short_help="Recover the readable data of a damaged ledger.")
@@ -93,13 +96,15 @@ def repair(accept_loss: bool, config: Path | None) -> None:
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
 
-    settings = own_config(config)
+    settings = load_local_config(config)
     directory = DataDirectory(settings.data_dir)
     report = replacement.repair(directory.ledger, settings.node_name, used=directory.was_used, accept_loss=accept_loss)
     if report.why:
         print(report.why)
-        _tell_of_loss(report)
-    in_etcd = _place(settings).etcd is not None and _is_damaged_in_etcd(settings, directory.ledger, accept_loss)
+        _print_loss(report)
+    in_etcd = _ledger_location(settings).etcd is not None and _is_damaged_in_etcd(
+        settings, directory.ledger, accept_loss
+    )
     if not report.why and not in_etcd:
         print(f"The ledger of {settings.node_name} is intact.")
         return
@@ -107,16 +112,16 @@ def repair(accept_loss: bool, config: Path | None) -> None:
         print("Nothing was changed. Add --accept-loss to continue with the recoverable data.")
         raise click.exceptions.Exit(TASK_FAILED)
     print(f"Repaired the ledger of {settings.node_name}. Start the agent now.")
-    _tell_of(report.former)
+    _print_previous_ledger(report.former)
 
 
-def _place(settings: AgentConfig) -> Place:
+def _ledger_location(settings: AgentConfig) -> RecordLocator:
     """Return where this host's record belongs."""
-    from node.ledger.factory import ConfiguredPlace
-    from node.ledger.managed_etcd.local_member import OwnPart
+    from node.ledger.factory import ConfiguredLocator
+    from node.ledger.managed_etcd.local_member import LocalMember
 
-    own = OwnPart(settings, settings.data_dir)
-    return ConfiguredPlace(settings.ledger) if own.has_own_etcd else own.place
+    local_member = LocalMember(settings, settings.data_dir)
+    return ConfiguredLocator(settings.ledger) if local_member.has_external_etcd else local_member.place
 
 
 def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) -> bool:
@@ -126,23 +131,25 @@ def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) ->
 
     name = settings.node_name
     owner = RecordOwner(cluster=settings.cluster.name, home=name, node=name)
-    bad = trio.run(partial(repair_record, settings.ledger, path, owner, _place(settings), accept_loss=accept_loss))
+    bad = trio.run(
+        partial(repair_record, settings.ledger, path, owner, _ledger_location(settings), accept_loss=accept_loss)
+    )
     for row in bad[:LOST_SHOWN_MAX]:
         print(f"Unreadable in etcd: {row.table}/{row.key} ({row.why})")
     return bool(bad)
 
 
-def _tell_of_loss(report: Repair) -> None:
-    print(f"Recoverable: {_kept(report.rows)}")
+def _print_loss(report: Repair) -> None:
+    print(f"Recoverable: {_format_row_counts(report.rows)}")
     if report.lost:
-        print(f"Unreadable: {first_of(report.lost, LOST_SHOWN_MAX)}")
+        print(f"Unreadable: {abbreviate_list(report.lost, LOST_SHOWN_MAX)}")
 
 
-def _tell_of(former: Path | None) -> None:
-    if former is not None:
-        print(f"The previous ledger was saved as {former}. Remove it when you no longer need it.")
+def _print_previous_ledger(previous: Path | None) -> None:
+    if previous is not None:
+        print(f"The previous ledger was saved as {previous}. Remove it when you no longer need it.")
 
 
-def _kept(rows: Mapping[str, Mapping[str, bytes]]) -> str:
-    counts = [(len(rows.get(table, {})), table) for table in SHOWN]
+def _format_row_counts(rows: Mapping[str, Mapping[str, bytes]]) -> str:
+    counts = [(len(rows.get(table, {})), table) for table in SHOWN_TABLES]
     return ", ".join(f"{count} {table if count != 1 else table[:-1]}" for count, table in counts)

@@ -12,7 +12,7 @@ import click
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.cli.local_config import config_option, own_config, usual
+from node.cli.local_config import config_option, find_local_config, load_local_config
 
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig
@@ -46,15 +46,15 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     from node.base.host.preflight.firewall import check_firewall
     from node.base.host.preflight.host_view import HostView
 
-    settings = own_config(config) if config or usual() else None
-    host = HostView() if settings is None else view(settings)
+    settings = load_local_config(config) if config or find_local_config() else None
+    host = HostView() if settings is None else build_host_view(settings)
     findings = [*check_containers(host), *check_firewall(host), *sysctls.check_sysctls(host)]
-    findings += _etcd(settings.ledger) if settings else ()
+    findings += _check_etcd_members(settings.ledger) if settings else ()
     if as_json:
         output.print_json([asdict(each) for each in findings])
     else:
         _print(findings, everything)
-    if checks.worst(findings) is checks.Severity.ERROR:
+    if checks.worst_severity(findings) is checks.Severity.ERROR:
         raise click.exceptions.Exit(TASK_FAILED)
 
 
@@ -75,23 +75,23 @@ def shutdown(config: Path | None, for_good: bool) -> None:
     from node.containers.runtime import shutdown as runtime
     from node.ledger.factory import in_use
 
-    settings = own_config(config)
+    settings = load_local_config(config)
     if for_good and in_use(settings.data_dir):
         raise CommandError(
             "Cannot use --for-good while this node's agent is running. Stop and disable the agent first."
         )
-    containers = runtime.running(DataDirectory(settings.data_dir).containers)
-    if hidden := runtime.out_of_sight(containers):
+    containers = runtime.running_containers(DataDirectory(settings.data_dir).containers)
+    if hidden := runtime.invisible_containers(containers):
         raise CommandError(
             f"Cannot access these containers from here: {', '.join(hidden)}. "
             "Run this command as root where the agent runs."
         )
     click.echo(f"Stopping {len(containers)} container{'' if len(containers) == 1 else 's'}")
-    trio.run(runtime.end, containers)
+    trio.run(runtime.stop_all, containers)
     if for_good:
         from node.agent import removal
 
-        removal.take_down(settings)
+        removal.remove_from_host(settings)
 
 
 def check_containers(host: HostView) -> list[Finding]:
@@ -100,15 +100,15 @@ def check_containers(host: HostView) -> list[Finding]:
     from node.containers.runtime.smoke_test import try_container
 
     findings = list(checks.check_host(host))
-    return findings if checks.worst(findings) is checks.Severity.ERROR else [*findings, try_container(host)]
+    return findings if checks.worst_severity(findings) is checks.Severity.ERROR else [*findings, try_container(host)]
 
 
-def view(settings: AgentConfig) -> HostView:
+def build_host_view(settings: AgentConfig) -> HostView:
     """Return this host as its agent's configuration sees it."""
     from node.base.host.preflight.host_view import HostView
 
     runtime = settings.runtime
-    network, link = _others(settings.node.address or settings.gossip.host)
+    network, link = _find_node_network(settings.node.address or settings.gossip.host)
     return HostView(
         data_directory=str(settings.data_dir),
         first_user_id=runtime.first_user_id,
@@ -119,7 +119,7 @@ def view(settings: AgentConfig) -> HostView:
     )
 
 
-def _others(address: str) -> tuple[str, str]:
+def _find_node_network(address: str) -> tuple[str, str]:
     """Return the network of this node's address, where others are, and the link to it; "" where there is none."""
     from ipaddress import ip_address
 
@@ -127,14 +127,16 @@ def _others(address: str) -> tuple[str, str]:
     from node.containers.network.host_networks import host_routes
 
     try:
-        own, routes = ip_address(address), host_routes()
+        local_address, routes = ip_address(address), host_routes()
     except (ValueError, NetworkError):
         return "", ""
-    near = (each for each in routes if each.connected and own in each.network and not own.is_loopback)
-    return next(((str(each.network), each.device) for each in near), ("", ""))
+    matching_routes = (
+        each for each in routes if each.connected and local_address in each.network and not local_address.is_loopback
+    )
+    return next(((str(each.network), each.device) for each in matching_routes), ("", ""))
 
 
-def _etcd(settings: LedgerSection) -> Sequence[Finding]:
+def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
     """Look at each member of the etcd that a configuration names."""
     if settings.kind != "etcd":
         return []
@@ -143,25 +145,25 @@ def _etcd(settings: LedgerSection) -> Sequence[Finding]:
     from node.ledger import factory
     from node.ledger.etcd import check as etcd_check
 
-    async def look() -> list[Finding]:
+    async def check_members() -> list[Finding]:
         findings: list[Finding] = []
         for url in settings.etcd_urls:
-            etcd = factory.gateway(replace(settings, etcd_urls=(url,)))
+            etcd = factory.make_etcd_client(replace(settings, etcd_urls=(url,)))
             try:
                 findings += [each async for each in etcd_check.check_etcd(etcd, url, settings.etcd_prefix)]
             finally:
                 await etcd.close()
         return findings
 
-    return trio.run(look)
+    return trio.run(check_members)
 
 
-def warn_of_firewall(settings: AgentConfig) -> None:
+def warn_about_firewall(settings: AgentConfig) -> None:
     """Say what this host's firewall keeps from containers and other nodes."""
     from node.base.host.preflight.checks import Severity
     from node.base.host.preflight.firewall import check_firewall
 
-    for each in check_firewall(view(settings)):
+    for each in check_firewall(build_host_view(settings)):
         if each.severity is not Severity.OK:
             click.echo(f"{each.name}: {each.found}; {each.meaning}\n   {each.fix}", err=True)
 

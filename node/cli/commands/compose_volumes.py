@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.cli import connect
-from node.cli.commands.volume import fill, volume_nodes
+from node.cli.commands.volume import copy_into_volume, volume_nodes
 from node.cli.exit_codes import CommandError
 
 OWN = "own"
@@ -106,7 +106,7 @@ def copy_folders(
             continue
         nodes = volume_nodes()  # all volumes of a service must be on one node
         node = next((nodes[each] for each in (name, *used) if each in nodes), "")
-        fill(name, Path(path), body.get("image", ""), node, is_new=name not in existing)
+        copy_into_volume(name, Path(path), body.get("image", ""), node, is_new=name not in existing)
 
 
 def _mounts(body: dict[str, Any]) -> list[dict[str, Any]]:

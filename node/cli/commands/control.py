@@ -19,23 +19,23 @@ from node.cli.names import NODE, TASK
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
 NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
-LOOK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 @click.command()
 @IDS
-@connect.asks_node
+@connect.connection_options
 def hold(ids: tuple[JobTasks, ...]) -> None:
     """Keep jobs, or tasks of arrays (12001.0-24,30), from starting anything more; running tasks go on.
 
     Only operators release a job that an operator holds.
     """
-    _steer("hold", ids)
+    _send_job_action("hold", ids)
 
 
 @click.command()
 @IDS
-@connect.asks_node
+@connect.connection_options
 def release(ids: tuple[JobTasks, ...]) -> None:
     """Let held jobs start, or tasks of arrays (12001.0-24,30).
 
@@ -43,15 +43,15 @@ def release(ids: tuple[JobTasks, ...]) -> None:
     """
     agents = connect.agents()
 
-    def let_go(each: JobTasks) -> None:
+    def release_one(each: JobTasks) -> None:
         (job,) = agents.get("/v1/jobs", ids=each.id, tasks="live").json() or [None]
         agents.post(f"{each.path}/release", {})
         if job is not None and job["waits_for"] and not _is_held(job):
-            now = agents.get(f"{each.path}/explain").json()
-            if now["pending_tasks"]:
-                print(f"fofoca: Job {each.id} is not held: {printable(now['summary'])}", file=sys.stderr)
+            explanation = agents.get(f"{each.path}/explain").json()
+            if explanation["pending_tasks"]:
+                print(f"fofoca: Job {each.id} is not held: {printable(explanation['summary'])}", file=sys.stderr)
 
-    for_each(ids, let_go)
+    for_each(ids, release_one)
 
 
 def _is_held(job: dict[str, Any]) -> bool:
@@ -61,48 +61,48 @@ def _is_held(job: dict[str, Any]) -> bool:
 
 @click.command()
 @IDS
-@connect.asks_node
+@connect.connection_options
 def requeue(ids: tuple[JobTasks, ...]) -> None:
     """Stop jobs' running tasks and queue them again, whatever their --on-lost says. Ended tasks are not run again."""
-    _steer("requeue", ids)
+    _send_job_action("requeue", ids)
 
 
 @click.command()
 @TASKS
-@connect.asks_node
+@connect.connection_options
 def freeze(tasks: tuple[str, ...]) -> None:
     """Stop running tasks where they are, memory kept. Their time limit counts on."""
-    _each_task(tasks, "freeze")
+    _send_task_action(tasks, "freeze")
 
 
 @click.command()
 @TASKS
-@connect.asks_node
+@connect.connection_options
 def thaw(tasks: tuple[str, ...]) -> None:
     """Let frozen tasks go on where they stopped."""
-    _each_task(tasks, "thaw")
+    _send_task_action(tasks, "thaw")
 
 
-def _each_task(tasks: tuple[str, ...], order: str) -> None:
+def _send_task_action(tasks: tuple[str, ...], action: str) -> None:
     agents = connect.agents()
     for job, index in [parse_task(text) for text in tasks]:
-        agents.post(f"/v1/jobs/{job}/{order}", {}, task=index)
+        agents.post(f"/v1/jobs/{job}/{action}", {}, task=index)
 
 
 @click.command()
 @NODES
-@connect.asks_node
+@connect.connection_options
 def cordon(names: tuple[str, ...]) -> None:
     """Have nodes take nothing new; their tasks go on. It lasts until `uncordon`, across restarts too."""
-    _order(connect.agents(), names, "cordon")
+    _send_node_action(connect.agents(), names, "cordon")
 
 
 @click.command()
 @NODES
-@connect.asks_node
+@connect.connection_options
 def uncordon(names: tuple[str, ...]) -> None:
     """Have cordoned or drained nodes take tasks again."""
-    _order(connect.agents(), names, "uncordon")
+    _send_node_action(connect.agents(), names, "uncordon")
 
 
 @click.command()
@@ -113,7 +113,7 @@ def uncordon(names: tuple[str, ...]) -> None:
     help="Requeue batch tasks that are still running after this time, such as 30m. [default: never]",
 )
 @click.option("--wait", is_flag=True, help="Wait until no tasks are running on the nodes.")
-@connect.asks_node
+@connect.connection_options
 def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
     """Empty nodes: they take nothing new, services move elsewhere now, batch tasks end or are requeued at the deadline.
 
@@ -121,29 +121,31 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
     at the deadline. `uncordon` ends it.
     """
     agents = connect.agents()
-    _order(agents, names, "drain", deadline_s=None if deadline is None else parse_duration(deadline, "deadline"))
-    told: dict[str, str] = {}
-    while wait and (left := [node for node in agents.get("/v1/nodes").json() if _still_runs(node, names)]):
-        for node in left:
-            why = node.get("trouble") if node["state"] == "alive" else f"the node's state is {node['state']}"
-            if why and told.get(node["name"]) != why:
-                print(f"fofoca: {node['name']}: {printable(why)}", file=sys.stderr)
-                told[node["name"]] = why
-        time.sleep(LOOK_INTERVAL_S)
+    _send_node_action(
+        agents, names, "drain", deadline_s=None if deadline is None else parse_duration(deadline, "deadline")
+    )
+    last_reasons: dict[str, str] = {}
+    while wait and (busy_nodes := [node for node in agents.get("/v1/nodes").json() if _is_still_busy(node, names)]):
+        for node in busy_nodes:
+            reason = node.get("trouble") if node["state"] == "alive" else f"the node's state is {node['state']}"
+            if reason and last_reasons.get(node["name"]) != reason:
+                print(f"fofoca: {node['name']}: {printable(reason)}", file=sys.stderr)
+                last_reasons[node["name"]] = reason
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _order(agents: Agents, names: tuple[str, ...], order: str, **query: float | None) -> None:
-    def give(name: str) -> None:
-        for warning in agents.post(f"/v1/nodes/{name}/{order}", {}, **query).json().get("warnings", ()):
+def _send_node_action(agents: Agents, names: tuple[str, ...], action: str, **query: float | None) -> None:
+    def send(name: str) -> None:
+        for warning in agents.post(f"/v1/nodes/{name}/{action}", {}, **query).json().get("warnings", ()):
             print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
 
-    for_each(names, give)
+    for_each(names, send)
 
 
-def _still_runs(node: dict[str, Any], names: tuple[str, ...]) -> bool:
+def _is_still_busy(node: dict[str, Any], names: tuple[str, ...]) -> bool:
     return node["name"] in names and node["containers"] > 0
 
 
-def _steer(verb: str, ids: tuple[JobTasks, ...]) -> None:
+def _send_job_action(verb: str, ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
     for_each(ids, lambda each: agents.post(f"{each.path}/{verb}", {}))

@@ -20,7 +20,7 @@ from node.cli import connect
 from node.cli.arguments import find_task
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from scheduler.model.formatting import first_of
+from scheduler.model.formatting import abbreviate_list
 
 BLOCK_BYTES = 64 * 1024
 
@@ -28,7 +28,7 @@ BLOCK_BYTES = 64 * 1024
 @click.command()
 @click.argument("source")
 @click.argument("target")
-@connect.asks_node
+@connect.connection_options
 def cp(source: str, target: str) -> None:
     """Copy a file or folder into a running task, or out of it; `-` is a tar stream on standard input or output.
 
@@ -41,62 +41,62 @@ def cp(source: str, target: str) -> None:
     fofoca cp 12001:/data - | tar tv
     """
     agents = connect.agents()
-    there, here = _task(agents, source), _task(agents, target)
-    if (there is None) == (here is None):
+    remote_source, remote_target = _parse_task_path(agents, source), _parse_task_path(agents, target)
+    if (remote_source is None) == (remote_target is None):
         raise CommandError(
             "Exactly one of SOURCE and TARGET must be a path in a task: ID:/PATH, ID.INDEX:/PATH or SERVICE:/PATH."
         )
-    job, index, path = cast(tuple[int, int, str], there or here)
-    order = {"copy": "get" if there else "put", "path": path, "task": index}
-    if here and source != "-" and not os.path.lexists(source):
+    job, index, path = cast(tuple[int, int, str], remote_source or remote_target)
+    request = {"copy": "get" if remote_source else "put", "path": path, "task": index}
+    if remote_target and source != "-" and not os.path.lexists(source):
         raise CommandError(f"Cannot copy {source}: no such file or directory.")
-    session = ExecSession(agents, job, order)
+    session = ExecSession(agents, job, request)
     try:
-        _get(session, target) if there else put(session, source)
+        _get(session, target) if remote_source else put(session, source)
     finally:
         session.close()
 
 
-def _task(agents: Agents, text: str) -> tuple[int, int, str] | None:
+def _parse_task_path(agents: Agents, text: str) -> tuple[int, int, str] | None:
     name, colon, path = text.partition(":")
     if not colon or not path.startswith("/"):
         return None
     return (*find_task(agents, name), path)
 
 
-def put(session: ExecSession, source: str, called: str = "") -> None:
+def put(session: ExecSession, source: str, archive_name: str = "") -> None:
     """Copy into a task; `called`: what a folder or file is to be called there, as it is here if left out."""
     if source == "-":
         session.feed(lambda size: os.read(sys.stdin.fileno(), size))
         _finish(session, lambda _data: None)
         return
     reader, writer = os.pipe()
-    packing = Packing(source, called or os.path.basename(os.path.abspath(source)), writer)
+    tar_writer = TarWriter(source, archive_name or os.path.basename(os.path.abspath(source)), writer)
 
     def read(size: int) -> bytes:
-        piece = os.read(reader, size)
-        if not piece and packing.failed is not None:
+        chunk = os.read(reader, size)
+        if not chunk and tar_writer.failed is not None:
             session.close()  # or a cut-off copy would look complete
-            raise OSError(str(packing.failed))
-        return piece
+            raise OSError(str(tar_writer.failed))
+        return chunk
 
     session.feed(read)
     try:
         _finish(session, lambda _data: None)
     except (OSError, ClientError):
-        if packing.failed is None:
+        if tar_writer.failed is None:
             raise
-    if packing.failed is not None:
-        raise CommandError(f"Cannot copy all of {source}: {packing.failed}.", TASK_FAILED)
+    if tar_writer.failed is not None:
+        raise CommandError(f"Cannot copy all of {source}: {tar_writer.failed}.", TASK_FAILED)
 
 
-class Packing(threading.Thread):
+class TarWriter(threading.Thread):
     """Writes a file or folder into a pipe, as a tar stream. `failed` is set before the pipe ends."""
 
-    def __init__(self, source: str, called: str, writer: int) -> None:
+    def __init__(self, source: str, archive_name: str, writer: int) -> None:
         super().__init__(daemon=True)
         self._source = source
-        self._called = called
+        self._archive_name = archive_name
         self._writer = writer
         self.failed: Exception | None = None
         self.start()
@@ -105,12 +105,12 @@ class Packing(threading.Thread):
         with os.fdopen(self._writer, "wb") as pipe:
             try:
                 with tarfile.open(fileobj=pipe, mode="w|", bufsize=BLOCK_BYTES) as tar:
-                    tar.add(self._source, arcname=self._called, filter=_anonymous)
+                    tar.add(self._source, arcname=self._archive_name, filter=_reset_owner)
             except (OSError, tarfile.TarError) as error:
                 self.failed = error
 
 
-def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+def _reset_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     """Make files belong to root inside the task, whatever their owner here."""
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
@@ -124,18 +124,18 @@ def _get(session: ExecSession, target: str) -> None:
         sys.stdout.buffer.flush()
         return
     reader, writer = os.pipe()
-    unpacking = Unpacking(reader, Path(target))
+    extractor = TarExtractor(reader, Path(target))
     with os.fdopen(writer, "wb") as pipe:
         _finish(session, pipe.write)
-    unpacking.join()
-    if unpacking.failed is not None:
-        raise CommandError(f"{target}: {unpacking.failed}", TASK_FAILED)
-    if unpacking.left_out:
-        links = first_of(unpacking.left_out, 1)
+    extractor.join()
+    if extractor.failed is not None:
+        raise CommandError(f"{target}: {extractor.failed}", TASK_FAILED)
+    if extractor.skipped_links:
+        links = abbreviate_list(extractor.skipped_links, 1)
         click.echo(f"fofoca: left out, for it would lead out of the copy: the link {printable(links)}", err=True)
 
 
-class Unpacking(threading.Thread):
+class TarExtractor(threading.Thread):
     """Unpacks a task's tar stream without trusting it: nothing is written outside the target, and there are no devices,
     owners or set-id bits."""
 
@@ -144,7 +144,7 @@ class Unpacking(threading.Thread):
         self._reader = reader
         self._target = target
         self.failed: Exception | None = None
-        self.left_out: list[str] = []
+        self.skipped_links: list[str] = []
         """Symbolic links that lead out of the copy: here they would mean something else, or nothing."""
         self.start()
 
@@ -160,7 +160,7 @@ class Unpacking(threading.Thread):
                 pass
 
     def _unpack(self, pipe: io.BufferedReader) -> None:
-        folder, name = (self._target, "") if self._target.is_dir() else (self._target.parent, self._target.name)
+        directory, name = (self._target, "") if self._target.is_dir() else (self._target.parent, self._target.name)
         links: list[tarfile.TarInfo] = []
         with tarfile.open(fileobj=pipe, mode="r|", bufsize=BLOCK_BYTES) as tar:
             for entry in tar:
@@ -172,64 +172,64 @@ class Unpacking(threading.Thread):
                 if entry.issym():
                     links.append(entry)
                 elif hasattr(tarfile, "data_filter"):
-                    tar.extract(entry, folder, filter="data")
+                    tar.extract(entry, directory, filter="data")
                 else:
-                    _extract(tar, entry, folder)
-        for step in (_link, _unlink_a_way_out):  # a later link may turn an earlier one into a way out
+                    _extract(tar, entry, directory)
+        for step in (_link, _unlink_if_escaping):  # a later link may turn an earlier one into a way out
             for link in links:
                 try:
-                    step(link, folder)
-                except LeadsOut:
-                    self.left_out.append(link.name)
+                    step(link, directory)
+                except PathEscapeError:
+                    self.skipped_links.append(link.name)
 
 
-class LeadsOut(tarfile.TarError):
+class PathEscapeError(tarfile.TarError):
     """A name or link leads out of the target."""
 
 
-def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, folder: Path) -> None:
+def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: Path) -> None:
     """Extract safely on Python before 3.11.4, which has no filter for that."""
     if not (entry.isreg() or entry.isdir() or entry.islnk()):
         raise tarfile.TarError(f"{entry.name} is a device or a pipe, which cannot be copied.")
-    _inside(folder, entry.name, entry.name)
+    _require_inside(directory, entry.name, entry.name)
     if entry.islnk():
-        _inside(folder, entry.linkname, entry.name)
+        _require_inside(directory, entry.linkname, entry.name)
     entry.mode = entry.mode & 0o755 | (0o700 if entry.isdir() else 0o600)
     entry.uid, entry.gid, entry.uname, entry.gname = os.geteuid(), os.getegid(), "", ""
-    tar.extract(entry, folder)
+    tar.extract(entry, directory)
 
 
-def _link(entry: tarfile.TarInfo, folder: Path) -> None:
+def _link(entry: tarfile.TarInfo, directory: Path) -> None:
     """Make a symbolic link. These come last, so that nothing is written through them."""
-    _inside(folder, entry.name, entry.name)
-    _inside(folder, os.path.join(os.path.dirname(entry.name), entry.linkname), entry.name)
-    path = folder / entry.name
+    _require_inside(directory, entry.name, entry.name)
+    _require_inside(directory, os.path.join(os.path.dirname(entry.name), entry.linkname), entry.name)
+    path = directory / entry.name
     path.parent.mkdir(parents=True, exist_ok=True)
     if path.is_symlink() or path.is_file():
         path.unlink()
     path.symlink_to(entry.linkname)
 
 
-def _unlink_a_way_out(entry: tarfile.TarInfo, folder: Path) -> None:
-    path = folder / entry.name
+def _unlink_if_escaping(entry: tarfile.TarInfo, directory: Path) -> None:
+    path = directory / entry.name
     if path.is_symlink():
         try:
-            _inside(folder, entry.name, entry.name)
-        except LeadsOut:
+            _require_inside(directory, entry.name, entry.name)
+        except PathEscapeError:
             path.unlink()
             raise
 
 
-def _inside(folder: Path, name: str, entry: str) -> None:
-    if os.path.isabs(name) or not Path(os.path.realpath(folder / name)).is_relative_to(os.path.realpath(folder)):
-        raise LeadsOut(f"{entry} points outside the target directory.")
+def _require_inside(directory: Path, name: str, entry: str) -> None:
+    if os.path.isabs(name) or not Path(os.path.realpath(directory / name)).is_relative_to(os.path.realpath(directory)):
+        raise PathEscapeError(f"{entry} points outside the target directory.")
 
 
-def _finish(session: ExecSession, take: Callable[[bytes], Any]) -> None:
-    said = b""
+def _finish(session: ExecSession, on_stdout: Callable[[bytes], Any]) -> None:
+    stderr = b""
     for out, err, code in session.output():
-        take(out)
-        said += err
+        on_stdout(out)
+        stderr += err
         if code:
-            text = said.decode(errors="replace").strip().splitlines()
+            text = stderr.decode(errors="replace").strip().splitlines()
             raise CommandError(text[-1] if text else f"The copy failed with exit code {code}.", TASK_FAILED)

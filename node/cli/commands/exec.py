@@ -17,10 +17,10 @@ import click
 
 from node.cli import connect
 from node.cli.arguments import find_task
-from node.cli.exec_session import PIECE_BYTES, ExecSession
+from node.cli.exec_session import CHUNK_BYTES, ExecSession
 from node.cli.names import TASK_OR_SERVICE
 
-PASSED_ON = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
+FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -28,7 +28,7 @@ PASSED_ON = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP",
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
-@connect.asks_node
+@connect.connection_options
 def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> None:
     """Run a command inside a running task, with the task's own limits, user and view; its exit code is passed on.
 
@@ -43,15 +43,15 @@ def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> N
     agents = connect.agents()
     job, index = find_task(agents, task)
     size = shutil.get_terminal_size()
-    order = {"argv": list(command), "tty": tty, "rows": size.lines, "columns": size.columns, "task": index}
-    session = ExecSession(agents, job, order)
+    request = {"argv": list(command), "tty": tty, "rows": size.lines, "columns": size.columns, "task": index}
+    session = ExecSession(agents, job, request)
     raise click.exceptions.Exit(attach(session, interactive=interactive, tty=tty))
 
 
 def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
     """Connect this terminal to a session until its command ends; return its exit code."""
     try:
-        with _signals(session, tty), _raw(tty and interactive and sys.stdin.isatty()):
+        with _forward_signals(session, tty), _raw_terminal(tty and interactive and sys.stdin.isatty()):
             return _run(session, interactive)
     finally:
         session.close()
@@ -60,24 +60,24 @@ def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
 def _run(session: ExecSession, interactive: bool) -> int:
     if interactive:
         with contextlib.suppress(OSError):  # a pipe's pieces are larger where the kernel lets it be
-            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, PIECE_BYTES)
+            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
         session.feed(lambda size: os.read(sys.stdin.fileno(), size))
     else:
         session.end_input()
     code = 0
-    for out, err, ended in session.output():
+    for out, err, exit_code in session.output():
         for data, stream in ((out, sys.stdout), (err, sys.stderr)):
             if data:
                 stream.buffer.write(data)
                 stream.buffer.flush()
-        code = code if ended is None else ended
+        code = code if exit_code is None else exit_code
     return code
 
 
 @contextlib.contextmanager
-def _raw(wanted: bool) -> Iterator[None]:
+def _raw_terminal(enabled: bool) -> Iterator[None]:
     """Pass every key to the command, Ctrl-C too. The terminal is restored on every exit that a process can handle."""
-    if not wanted:
+    if not enabled:
         yield
         return
     descriptor = sys.stdin.fileno()
@@ -90,21 +90,21 @@ def _raw(wanted: bool) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _signals(session: ExecSession, tty: bool) -> Iterator[None]:
+def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
     """Pass signals to the command. The second of a kind also ends this side."""
     seen: set[int] = set()
 
-    def pass_on(number: int, _frame: FrameType | None) -> None:
+    def forward(number: int, _frame: FrameType | None) -> None:
         if number in seen:
             raise KeyboardInterrupt
         seen.add(number)
-        session.control(signal=PASSED_ON[signal.Signals(number)])
+        session.control(signal=FORWARDED_SIGNALS[signal.Signals(number)])
 
     def resize(_number: int, _frame: FrameType | None) -> None:
         size = shutil.get_terminal_size()
         session.control(rows=size.lines, columns=size.columns)
 
-    handlers = {number: signal.signal(number, pass_on) for number in PASSED_ON}
+    handlers = {number: signal.signal(number, forward) for number in FORWARDED_SIGNALS}
     if tty:
         handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
     try:

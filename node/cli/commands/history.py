@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     "--first", metavar="DAY", help="Export tasks that finished on or after this day, such as 2027-01-31 (UTC)."
 )
 @click.option("--last", metavar="DAY", help="Export tasks that finished on or before this day.")
-@connect.asks_node
+@connect.connection_options
 def history(output: str | None, owner: str | None, first: str | None, last: str | None) -> None:
     """Write a line for each task that has ended and that its home still remembers, with what it asked for, when it
     was submitted, started and ended, and where. Users get their own, operators everybody's.
@@ -37,12 +37,14 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     `fofoca sim run` replays the file: what would the wait have been with another policy, or on fewer nodes?
     """
     check_writable("--output", output)
-    days = _day("--first", first, 0.0), _day("--last", last, 1e12) + 86_400.0
+    days = _parse_day("--first", first, 0.0), _parse_day("--last", last, 1e12) + 86_400.0
     missing: list[str] = []
     agents = connect.agents()
     nodes = agents.get("/v1/nodes").json()
     names = [node["name"] for node in nodes]
-    tasks = [each for each in _all(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]]
+    tasks = [
+        each for each in _fetch_finished_tasks(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]
+    ]
     _write(tasks, output, _processors(nodes))
     if missing:
         print(
@@ -50,7 +52,7 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
         )
 
 
-def _day(option: str, text: str | None, default: float) -> float:
+def _parse_day(option: str, text: str | None, default: float) -> float:
     if text is None:
         return default
     try:
@@ -64,7 +66,9 @@ def _processors(nodes: list[dict[str, Any]]) -> int:
     return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
 
 
-def _all(agents: Agents, nodes: list[str], owner: str | None, missing: list[str]) -> Iterator[EndedTask]:
+def _fetch_finished_tasks(
+    agents: Agents, nodes: list[str], owner: str | None, missing: list[str]
+) -> Iterator[EndedTask]:
     import msgspec
 
     from scheduler.home.history import EndedPage
@@ -88,7 +92,7 @@ def _all(agents: Agents, nodes: list[str], owner: str | None, missing: list[str]
 
 def _write(tasks: list[EndedTask], output: str | None, processors: int) -> None:
     """Write the tasks. SWF also has the machine's size: the cluster's cores, or more if more were in use at once."""
-    from sim.replay.workload import most_at_once
+    from sim.replay.workload import peak_processors
     from sim.traces.history import to_workload, write_history
     from sim.traces.swf import write_swf
 
@@ -104,4 +108,4 @@ def _write(tasks: list[EndedTask], output: str | None, processors: int) -> None:
         (start_s, start_s + run_s, need) for start_s, run_s, need in zip(starts, work.run_s, work.needs, strict=True)
     )
     with open_result(output) as out:
-        write_swf(out, work, max(processors, most_at_once(ran)), starts)
+        write_swf(out, work, max(processors, peak_processors(ran)), starts)

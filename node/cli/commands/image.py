@@ -11,14 +11,14 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents, lines_of
+from node.base.client.api_client import Agents, iter_lines
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
 from node.cli import connect
 from node.cli import output as show
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import IMAGE
-from node.cli.progress import counted
+from node.cli.progress import with_progress
 
 IMPORT_TIMEOUT_S = 600.0  # unpacking and syncing a large image takes the node a while
 DONE_PERCENT = 100
@@ -34,8 +34,8 @@ def image() -> None:
 @image.command("import", short_help="Import a directory or an archive as an image.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]")
 @click.argument("path", metavar="SOURCE", type=click.Path(path_type=Path))
-@show.told(lambda image: _print_stored(image))
-@connect.asks_node
+@show.json_option(lambda image: _print_stored(image))
+@connect.connection_options
 def import_image(name: str, path: Path) -> Any:
     """Import a root file system (a directory, or a tar as `docker export` writes it), an OCI layout (a directory or a
     tar), or a docker-archive as `docker save` writes it. `-` is standard input.
@@ -48,15 +48,15 @@ def import_image(name: str, path: Path) -> Any:
 
     chunks = upload.read(path)
     target = f"/v1/images/{quote(name, safe=':')}"
-    return _noted(connect.agents().put_stream(target, counted(chunks), IMPORT_TIMEOUT_S).json())
+    return _print_notes(connect.agents().put_stream(target, with_progress(chunks), IMPORT_TIMEOUT_S).json())
 
 
 @image.command("busybox", short_help="Create a small image from this host's busybox.")
-@show.told(lambda image: _print_stored(image))
-@connect.asks_node
+@show.json_option(lambda image: _print_stored(image))
+@connect.connection_options
 def make_busybox() -> Any:
     """Make the image `busybox` of this host's static busybox: a shell and its tools in 3 MB."""
-    return _noted(import_busybox(connect.agents()))
+    return _print_notes(import_busybox(connect.agents()))
 
 
 def import_busybox(agents: Agents) -> dict[str, Any]:
@@ -66,14 +66,14 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
     from node.containers.images import upload
     from node.containers.images.busybox import build_busybox_rootfs
 
-    with TemporaryDirectory(prefix="fofoca-busybox.") as folder:
-        root = Path(folder) / "root"
+    with TemporaryDirectory(prefix="fofoca-busybox.") as directory:
+        root = Path(directory) / "root"
         build_busybox_rootfs(root)
         stored: dict[str, Any] = agents.put_stream("/v1/images/busybox", upload.read(root), IMPORT_TIMEOUT_S).json()
         return stored
 
 
-def _noted(image: dict[str, Any]) -> dict[str, Any]:
+def _print_notes(image: dict[str, Any]) -> dict[str, Any]:
     """Tell on stderr what was not taken over as it was."""
     for note in image.get("notes", ()):
         print(f"note: {printable(note)}", file=sys.stderr)
@@ -94,8 +94,8 @@ def _print_stored(image: dict[str, Any]) -> None:
 @click.option(
     "--variant", metavar="NAME", help="Base package set: essential, apt, minbase or standard.  [default: minbase]"
 )
-@show.told(_print_stored)
-@connect.asks_node
+@show.json_option(_print_stored)
+@connect.connection_options
 def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
     """Build an image with mmdebstrap on the node that answers; its steps are told on stderr.
 
@@ -103,15 +103,15 @@ def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) 
     fofoca image build web:1 --suite bookworm --include nginx-light,ca-certificates
     """
     packages = [package for each in include for package in each.split(",") if package]
-    order = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
-    chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", order, IMPORT_TIMEOUT_S)
-    for line in map(json.loads, lines_of(chunks)):
+    request = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
+    chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", request, IMPORT_TIMEOUT_S)
+    for line in map(json.loads, iter_lines(chunks)):
         if "progress" in line:
             print(printable(line["progress"]), file=sys.stderr, flush=True)
         elif "problem" in line:
             raise CommandError(f"Cannot build {name}: {line['problem'].get('detail')}", TASK_FAILED)
         else:
-            return _noted(line["image"])
+            return _print_notes(line["image"])
     raise CommandError(f"Cannot build {name}: the node closed the connection before the build finished.", TASK_FAILED)
 
 
@@ -124,7 +124,7 @@ def _age(image: dict[str, Any]) -> str:
     return show.age(min(times)) if times else "-"
 
 
-def _where(copy: dict[str, Any]) -> str:
+def _format_copy(copy: dict[str, Any]) -> str:
     return str(copy["node"]) if copy["percent"] == DONE_PERCENT else f"{copy['node']} (fetching {copy['percent']} %)"
 
 
@@ -134,14 +134,14 @@ print_images = show.table(
     SIZE=lambda each: show.size(each["size_bytes"]),
     AGE=_age,
     USES=lambda each: sum(copy["uses"] for copy in each["copies"]),
-    NODES=lambda each: ", ".join(map(_where, each["copies"])),
+    NODES=lambda each: ", ".join(map(_format_copy, each["copies"])),
 )
 
 
 @image.command("show", short_help="Show an image's copies, users and configuration.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]|DIGEST")
-@show.told(lambda images: _print_image(images))
-@connect.asks_node
+@show.json_option(lambda images: _print_image(images))
+@connect.connection_options
 def show_image(name: str) -> Any:
     """Show an image: its size, the nodes that have it, the tasks that use it, and how it says it is run."""
     return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()
@@ -151,7 +151,7 @@ def _print_image(images: list[dict[str, Any]]) -> None:
     for each in images:
         print(f"{_reference(each)}  {each['digest']}  {show.size(each['size_bytes'])}")
     for key, value in images[0]["config"].items():
-        print(f"  {printable(key)}: {printable(_plain(value))}")
+        print(f"  {printable(key)}: {printable(_format_config_value(value))}")
     show.print_table(
         ["NODE", "STATE", "AGE", "LAST USED", "USED BY"], [_copy_row(each) for each in images[0]["copies"]]
     )
@@ -170,15 +170,15 @@ def _copy_row(copy: dict[str, Any]) -> list[str]:
     ]
 
 
-def _plain(value: Any) -> str:
+def _format_config_value(value: Any) -> str:
     if isinstance(value, list):
         return " ".join("=".join(each) if isinstance(each, list) else shlex.quote(each) for each in value)
     return str(value)
 
 
 @image.command("ls", short_help="List the cluster's images.")
-@show.told(print_images)
-@connect.asks_node
+@show.json_option(print_images)
+@connect.connection_options
 def list_images() -> Any:
     """List the cluster's images and the nodes that have them."""
     return connect.agents().get("/v1/images").json()
@@ -190,7 +190,7 @@ image.add_command(click.Command("list", callback=list_images.callback, params=li
 
 @image.command("rm", short_help="Remove images from the cluster.")
 @click.argument("names", nargs=-1, required=True, type=IMAGE, metavar="NAME[:TAG]...")
-@connect.asks_node
+@connect.connection_options
 def remove(names: tuple[str, ...]) -> None:
     """Remove images; running tasks keep what they use until they end."""
     agents = connect.agents()
@@ -209,8 +209,8 @@ def remove(names: tuple[str, ...]) -> None:
     "--keep-last", type=click.IntRange(1), metavar="N", help="Also remove all but the newest N tags of each name."
 )
 @click.option("--dry-run", is_flag=True, help="Show what would be removed, without removing it.")
-@show.told(lambda removed: _print_removed(removed))
-@connect.asks_node
+@show.json_option(lambda removed: _print_removed(removed))
+@connect.connection_options
 def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
     """Remove, on every node, unused images without a name, and unused copies that another node has, too.
 
@@ -236,15 +236,15 @@ def _print_removed(removed: dict[str, Any]) -> None:
 @click.option(
     "--output", "-o", type=click.Path(path_type=Path), metavar="FILE", help="Output file. [default: standard output]"
 )
-@connect.asks_node
+@connect.connection_options
 def export(name: str, output: Path | None) -> None:
     """Write an image's root file system as a tar."""
     if output is None and sys.stdout.isatty():
         raise CommandError("Cannot write an archive to a terminal. Use --output FILE or a pipe.")
     chunks = connect.agents().get_stream(f"/v1/images/{quote(name, safe=':')}/export", IMPORT_TIMEOUT_S)
     if output is None:
-        for chunk in counted(chunks):
+        for chunk in with_progress(chunks):
             sys.stdout.buffer.write(chunk)
         sys.stdout.buffer.flush()
         return
-    show.write_whole(output, counted(chunks))
+    show.write_atomically(output, with_progress(chunks))

@@ -10,23 +10,23 @@ from urllib.parse import quote
 
 import click
 
-from node.agent.notify.advice import advice, use_of
+from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
 from node.cli.job_list import print_jobs
-from node.cli.task_pages import whole_job
+from node.cli.task_pages import fetch_full_job
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents
 
-UNKNOWN = 404
+NOT_FOUND = 404
 TASKS_SHOWN_MAX = 1000
 TASKS_EXPLAINED_MAX = 20
 AMOUNTS = (("cpu", "cpu_milli"), ("memory", "memory_bytes"))
-BY_LIMITS = (
+ESTIMATE_BASIS = (
     "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
     "default)"
 )
@@ -35,44 +35,46 @@ BY_LIMITS = (
 @click.command()
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def job(job: JobTasks, as_json: bool) -> None:
     """Show one job and its tasks: the last failure, if any, where each task runs, and how it ended."""
     agents = connect.agents()
     if as_json:
-        output.print_json(whole_job(agents, job.path))
+        output.print_json(fetch_full_job(agents, job.path))
         return
-    answer = whole_job(agents, job.path) if job.tasks else agents.get(job.path, count=TASKS_SHOWN_MAX).json()
-    state = output.coloured(answer["state"])
-    run = f", started by schedule {answer['schedule']}" if answer.get("schedule") else ""
-    print(f"{answer['id']} ({answer['name']}) {state}, owner {answer['owner']}, home {answer['home']}{run}")
-    if answer.get("last_failure"):
-        print(*failure_lines(answer["last_failure"]), sep="\n  ")
-    tasks = answer["tasks"][:TASKS_SHOWN_MAX]
-    output.print_table(*_tasks(tasks))
-    count = len(answer["tasks"]) if job.tasks else sum(answer["counts"].values())
+    response = fetch_full_job(agents, job.path) if job.tasks else agents.get(job.path, count=TASKS_SHOWN_MAX).json()
+    state = output.coloured(response["state"])
+    run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
+    print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")
+    if response.get("last_failure"):
+        print(*failure_lines(response["last_failure"]), sep="\n  ")
+    tasks = response["tasks"][:TASKS_SHOWN_MAX]
+    output.print_table(*_task_table(tasks))
+    count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
     if count > len(tasks):
         print(f"... and {count - len(tasks)} more (--json shows all)")
-    if answer.get("asked"):
-        print(_asked(answer["asked"]))
-        if answer["state"] not in ("pending", "running") and (use := use_of(tasks)):
-            for line in advice(answer["asked"], use):
+    if response.get("asked"):
+        print(_describe_request(response["asked"]))
+        if response["state"] not in ("pending", "running") and (use := summarize_usage(tasks)):
+            for line in advice(response["asked"], use):
                 print(f"It {line}")
-    output.print_warnings(answer)
+    output.print_warnings(response)
 
 
-def _asked(asked: dict[str, Any]) -> str:
+def _describe_request(request: dict[str, Any]) -> str:
     """Say what the job runs, in which image, and what a task of it asks for."""
     from scheduler.model.resources import format_amount  # with the models of the cluster, which lists need not wait for
     from scheduler.model.spec.user import HOST_IMAGE
 
-    own = f"the script {asked.get('file', '')}".strip() if asked.get("directory") else "the image's default command"
-    runs = printable(shlex.join(asked.get("command", ())) or own)
-    image = asked.get("image", "")
+    default_command = (
+        f"the script {request.get('file', '')}".strip() if request.get("directory") else "the image's default command"
+    )
+    runs = printable(shlex.join(request.get("command", ())) or default_command)
+    image = request.get("image", "")
     where = " on the host file system" if image == HOST_IMAGE else f" in {printable(image)}" if image else ""
-    amounts = [format_amount(name, asked.get(field, 0)) for name, field in AMOUNTS]
-    more = [f"{count} {name}" for name, count in asked.get("extra", {}).items()]
-    return f"It runs {runs}{where}. Each task requests {', '.join([*amounts, *more])}"
+    amounts = [format_amount(name, request.get(field, 0)) for name, field in AMOUNTS]
+    extra_resources = [f"{count} {name}" for name, count in request.get("extra", {}).items()]
+    return f"It runs {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
 
 
 @click.command()
@@ -81,7 +83,7 @@ def _asked(asked: dict[str, Any]) -> str:
 @click.option("--name", metavar="NAME", help="List only jobs with this name.")
 @click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="List only the newest N jobs, newest first.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, as_json: bool) -> None:
     """List the jobs of all homes that answer; those that did not are named on stderr."""
     order = "newest" if last else None
@@ -91,8 +93,8 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
 
 @click.command()
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
-@output.told(lambda answer: _print_explanation(answer))
-@connect.asks_node
+@output.json_option(lambda response: _print_explanation(response))
+@connect.connection_options
 def explain(job: JobTasks) -> Any:
     """Say why a job waits: which resource is short on how many nodes, and its place in the queue.
 
@@ -101,39 +103,39 @@ def explain(job: JobTasks) -> Any:
     return connect.agents().get(f"{job.path}/explain").json()
 
 
-def _print_explanation(answer: dict[str, Any]) -> None:
-    failure = failure_lines(answer["last_failure"]) if answer.get("last_failure") else []
-    first, *others = [*failure, printable(answer["summary"])]
-    print(f"{answer['id']} {output.coloured(answer['state'])}: {first}", *others, sep="\n  ")
-    if answer.get("schedule"):
-        print(f"  started by schedule {answer['schedule']}")
-    for reason in answer.get("reasons") or () if answer.get("pending_tasks", 1) else ():
-        if reason_text(reason) not in answer["summary"]:
+def _print_explanation(response: dict[str, Any]) -> None:
+    failure = failure_lines(response["last_failure"]) if response.get("last_failure") else []
+    first, *others = [*failure, printable(response["summary"])]
+    print(f"{response['id']} {output.coloured(response['state'])}: {first}", *others, sep="\n  ")
+    if response.get("schedule"):
+        print(f"  started by schedule {response['schedule']}")
+    for reason in response.get("reasons") or () if response.get("pending_tasks", 1) else ():
+        if reason_text(reason) not in response["summary"]:
             print("  " + printable(reason_text(reason)))
-    tasks = answer.get("tasks", ())
+    tasks = response.get("tasks", ())
     for task in tasks[:TASKS_EXPLAINED_MAX]:
         print(f"  task {task['index']}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
-        print(f"  ... and more tasks (`fofoca job {answer['id']}` shows them)")
-    if answer.get("position") is not None and " in the queue of leader " not in answer["summary"]:
-        of = f" of {answer['waiting']}" if answer.get("waiting") else ""
-        print(f"  position {answer['position']}{of} in the queue (leader: {answer.get('leader') or 'none yet'})")
-    if answer.get("start_in_s") is not None:
-        print(f"  expected to start in about {output.duration(answer['start_in_s'])}, {BY_LIMITS}")
+        print(f"  ... and more tasks (`fofoca job {response['id']}` shows them)")
+    if response.get("position") is not None and " in the queue of leader " not in response["summary"]:
+        of = f" of {response['waiting']}" if response.get("waiting") else ""
+        print(f"  position {response['position']}{of} in the queue (leader: {response.get('leader') or 'none yet'})")
+    if response.get("start_in_s") is not None:
+        print(f"  expected to start in about {output.duration(response['start_in_s'])}, {ESTIMATE_BASIS}")
 
 
 @click.command()
 @click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
-@connect.asks_node
+@connect.connection_options
 def cancel(ids: tuple[JobTasks, ...]) -> None:
     """Cancel jobs, or tasks of arrays (12001.0-24,30): waiting tasks never start, running ones are stopped."""
     agents = connect.agents()
 
-    def end(job: JobTasks) -> bool:
+    def cancel_one(job: JobTasks) -> bool:
         try:
             state = agents.delete(job.path).json().get("state")
         except ApiProblem as problem:
-            if problem.status != UNKNOWN or not _end_orphans(agents, job.id):
+            if problem.status != NOT_FOUND or not _stop_orphans(agents, job.id):
                 raise
             return True
         ended = not job.tasks and state not in ("cancelled", "pending", "running")
@@ -141,10 +143,10 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
             print(f"fofoca: Job {job.id} has already finished ({state}).", file=sys.stderr)
         return not ended
 
-    for_each(ids, end)
+    for_each(ids, cancel_one)
 
 
-def _end_orphans(agents: Agents, job: int) -> bool:
+def _stop_orphans(agents: Agents, job: int) -> bool:
     """End what nodes still run of a job whose record was lost; return whether there was any."""
     ended = False
     for node in agents.get("/v1/nodes").json():
@@ -162,8 +164,8 @@ def failure_lines(failure: dict[str, Any]) -> list[str]:
     """Return how an attempt failed, and below it what it wrote last."""
     task = f" of task {failure['task']}" if failure["task"] else ""
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
-    said = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
-    return [printable(said), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
+    summary = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
+    return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
 
 
 def reason_text(reason: Any) -> str:
@@ -173,7 +175,7 @@ def reason_text(reason: Any) -> str:
     return str(reason.get("text") or ", ".join(f"{key} {value}" for key, value in reason.items()))
 
 
-def _tasks(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]]:
+def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]]:
     """Return the head and the rows of the table of tasks. HEALTH and PEAK are left out if they are empty."""
     columns = {
         "TASK": [task["index"] for task in tasks],

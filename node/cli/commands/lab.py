@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.errors import InvalidConfig
-from node.base.host.public_programs import PROGRAMS_FOLDER, is_public
+from node.base.host.public_programs import PROGRAMS_DIRECTORY, is_public
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
 from node.cli import connect, output
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 NODES_MAX = 200
 SLOW_S = 5.0
-BECOME_OTHERS = ("runuser", "su", "sudo", "setpriv")
+SWITCH_USER_COMMANDS = ("runuser", "su", "sudo", "setpriv")
 OVERCOMMIT_MAX = 10.0
 
 
@@ -79,16 +79,16 @@ def up(
     from node.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
     from node.lab.configuration import NodeShape
-    from node.lab.hosts import Plan
+    from node.lab.hosts import LabPlan
 
     if catalogue is not None:
         read_catalogue(catalogue)
         catalogue = str(Path(catalogue).resolve())
     shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue)
     with progress_line(SLOW_S) as progress:
-        made = control.up(Plan(nodes, runtime, shape, protected=protected), progress)
+        started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}, {description(made)}. Try: fofoca nodes")
+    print(f"{count}, {description(started_lab)}. Try: fofoca nodes")
 
 
 @lab.command(short_help="Stop the lab and remove all its data.")
@@ -167,21 +167,25 @@ def execute(name: str, command: tuple[str, ...]) -> None:
             host_process.enter_network(node.netns)
         except FileNotFoundError:
             raise LabFailure(f"Node {name} is starting or stopping. Try again in a moment.") from None
-        host_process.take_name(Path(node.data))
+        host_process.set_node_identity(Path(node.data))
     environment = {**os.environ, "FOFOCA_API": node.api_url, connect.IN_LAB: name}
     users = layout.users_socket(node.name)
     if users.parent.is_dir():  # the socket itself is gone while its agent restarts
         environment[connect.LAB_USERS] = f"{running.owner_uid}:unix://{users}"
-    if Path(command[0]).name not in BECOME_OTHERS and "FOFOCA_TOKEN" not in environment:
+    if Path(command[0]).name not in SWITCH_USER_COMMANDS and "FOFOCA_TOKEN" not in environment:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
-    environment["FOFOCA_DOOR"] = looking.first_on(running).door_url
+    environment["FOFOCA_DOOR"] = looking.first_on(running).gateway_url
     # Commands inside must find this `fofoca`, wherever it was called from.
-    own, for_all = str(Path(sys.executable).parent), str(users.parent / PROGRAMS_FOLDER)
-    is_for_all = is_public(own) and is_public(sys.executable)  # one may be root's, and the other the release's
+    interpreter_directory, public_directory = str(Path(sys.executable).parent), str(users.parent / PROGRAMS_DIRECTORY)
+    interpreter_is_public = is_public(interpreter_directory) and is_public(
+        sys.executable
+    )  # one may be root's, and the other the release's
     path = os.environ.get("PATH", os.defpath)
-    ways = (path, own) if is_for_all else (for_all, path, own)
-    environment["PATH"] = os.pathsep.join(ways)
+    search_path = (
+        (path, interpreter_directory) if interpreter_is_public else (public_directory, path, interpreter_directory)
+    )
+    environment["PATH"] = os.pathsep.join(search_path)
     sys.stdout.flush()
     try:
         os.execvpe(command[0], command, environment)  # noqa: S606 - a list, no shell
@@ -210,8 +214,8 @@ def start(name: str) -> None:
     """Bring a killed agent or node back, with its disk as it was."""
     from node.lab import control
 
-    answers = control.start(name)
-    if not answers:
+    is_responding = control.start(name)
+    if not is_responding:
         print(f"{name} is not responding yet. Run `fofoca lab log {name}` to see its log.", file=sys.stderr)
 
 
@@ -265,8 +269,8 @@ def demo(runtime: str) -> None:
 
 def description(running: Lab) -> str:
     """Return the kind of the lab in words."""
-    places = "each in its own namespaces" if running.isolated else "as plain processes on loopback"
-    return f"{places}, tasks run by {'LXC' if running.runtime == 'lxc' else running.runtime}"
+    isolation = "each in its own namespaces" if running.isolated else "as plain processes on loopback"
+    return f"{isolation}, tasks run by {'LXC' if running.runtime == 'lxc' else running.runtime}"
 
 
 def _status_of(running: Lab, node: LabNode) -> dict[str, str]:
@@ -282,7 +286,7 @@ def _status_of(running: Lab, node: LabNode) -> dict[str, str]:
         "agent": str(looking.agent_pid(node) or "-") if on else "-",
         "sees": "-" if alive is None else f"{alive} of {len(running.nodes)}",
         "api": node.outer_api_url,
-        "door": node.outer_door_url,
+        "door": node.outer_gateway_url,
         "log": node.log,
         "data": node.data,
     }

@@ -19,12 +19,12 @@ from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
 from node.cli import connect
 from node.cli.arguments import JOB_TASKS, JobTasks
-from node.cli.commands.wait import may_pass
+from node.cli.commands.wait import is_retryable
 from node.cli.exit_codes import INCOMPLETE, CommandError
 from node.cli.names import TASK_OR_SERVICE
-from node.cli.task_output import Stream, follow_patiently
-from node.cli.task_pages import whole_job
-from node.cli.timed_output import Printer, TimedStream, follow, print_present
+from node.cli.task_output import Stream, follow_with_retries
+from node.cli.task_pages import fetch_full_job
+from node.cli.timed_output import Printer, TimedStream, follow, print_existing
 from scheduler.model.ranges import size
 
 EXPLAINED_MAX = 3
@@ -32,7 +32,7 @@ ENDED_MAX = 10
 """If a service has no instances, how many of the last ended ones are shown."""
 
 
-class Logged(click.ParamType[JobTasks | str]):
+class LogSource(click.ParamType[JobTasks | str]):
     """A job, tasks of it, or a service or a site by its name."""
 
     name = "source"
@@ -46,7 +46,7 @@ class Logged(click.ParamType[JobTasks | str]):
 
 
 @click.command()
-@click.argument("source", type=Logged(), metavar="ID[.TASKS]|SERVICE|SITE")
+@click.argument("source", type=LogSource(), metavar="ID[.TASKS]|SERVICE|SITE")
 @click.option("--task", type=click.IntRange(0), help="Show only this task of an array.")
 @click.option("--follow", "-f", is_flag=True, help="Stream output until the tasks finish.")
 @click.option("--tail", "-n", type=click.IntRange(0), metavar="N", help="Start with the last N lines of each task.")
@@ -57,7 +57,7 @@ class Logged(click.ParamType[JobTasks | str]):
 @click.option("--attempt", type=click.IntRange(1), metavar="N", help="Show only the output of this attempt.")
 @click.option("--previous", "-p", is_flag=True, help="Show only the output of the attempt before the newest.")
 @click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
-@connect.asks_node
+@connect.connection_options
 def logs(
     source: JobTasks | str,
     task: int | None,
@@ -82,27 +82,29 @@ def logs(
     if attempt is not None and previous:
         raise click.UsageError("Specify either --attempt or --previous, not both.")
     agents = connect.agents()
-    named: int | str = "previous" if previous else attempt or 0
-    wanted = Wanted(agents, _streams(follow, only_stdout, only_stderr), tail, _since(since), named, follow)
+    selected_attempt: int | str = "previous" if previous else attempt or 0
+    options = LogOptions(
+        agents, _streams(follow, only_stdout, only_stderr), tail, _since(since), selected_attempt, follow
+    )
     if isinstance(source, str):
-        if task is not None or named:
+        if task is not None or selected_attempt:
             raise click.UsageError(
                 "--task, --attempt and --previous apply only to jobs. "
                 "Run `fofoca service show` to find the job IDs of a service."
             )
-        _print_timed(wanted, timestamps, (SiteTasks if ":" in source else ServiceTasks)(wanted, source, owner))
+        _print_timed(options, timestamps, (SiteTasks if ":" in source else ServiceTasks)(options, source, owner))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
     if tail is not None or since is not None or timestamps:
-        silent = _print_timed(wanted, timestamps, wanted.of_job(tasks))
+        no_output = _print_timed(options, timestamps, options.job_streams(tasks))
     else:
-        silent = _print_as_it_is(wanted, tasks)
-    if silent:
-        _explain_silence(agents, tasks)
+        no_output = _print_raw(options, tasks)
+    if no_output:
+        _explain_missing_output(agents, tasks)
 
 
 @dataclass(frozen=True)
-class Wanted:
+class LogOptions:
     """The options that hold for every task's output."""
 
     agents: Agents
@@ -112,11 +114,13 @@ class Wanted:
     attempt: int | str
     follow: bool
 
-    def of_job(self, job: JobTasks) -> list[TimedStream]:
+    def job_streams(self, job: JobTasks) -> list[TimedStream]:
         tasks = task_indices(self.agents, job)
-        return [each for index in tasks for each in self.of_task(job.id, index, str(index) if len(tasks) > 1 else "")]
+        return [
+            each for index in tasks for each in self.task_streams(job.id, index, str(index) if len(tasks) > 1 else "")
+        ]
 
-    def of_task(self, job_id: int, index: int, label: str) -> list[TimedStream]:
+    def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
         # With a time, earlier attempts may have output after it, too.
         alone = bool(self.attempt) or not (self.follow or self.since_unix_s is not None)
         make = partial(
@@ -139,120 +143,122 @@ class ServiceTasks(Iterable[TimedStream]):
     The first iteration yields the present ones, and those since the wanted time; each later one yields the new ones.
     """
 
-    wanted: Wanted
+    options: LogOptions
     name: str
     owner: str | None
-    _known: set[int] = field(default_factory=set)
-    _answered_at: float | None = None
+    _seen_jobs: set[int] = field(default_factory=set)
+    _last_response_at: float | None = None
 
     def __iter__(self) -> Iterator[TimedStream]:
-        service = self._ask()
+        service = self._fetch_status()
         jobs = {each["job"] for each in service["instances"]}
-        if self.wanted.since_unix_s is not None or not jobs:
-            jobs |= set(self._former(service["owner"]))
-        yield from self._new(jobs)
+        if self.options.since_unix_s is not None or not jobs:
+            jobs |= set(self._past_job_ids(service["owner"]))
+        yield from self._new_streams(jobs)
 
-    def coming(self) -> list[TimedStream] | None:
+    def poll_new_streams(self) -> list[TimedStream] | None:
         """Return the outputs of new instances; None once the service is gone."""
         try:
-            return list(self._new({each["job"] for each in self._ask()["instances"]}))
+            return list(self._new_streams({each["job"] for each in self._fetch_status()["instances"]}))
         except (AgentUnreachable, ApiProblem) as error:
             if isinstance(error, ApiProblem) and error.status == 404:
                 return None
-            if not may_pass(error, self._answered_at):
+            if not is_retryable(error, self._last_response_at):
                 raise
             return []
 
-    def _ask(self) -> dict[str, Any]:
-        service: dict[str, Any] = self.wanted.agents.get(
+    def _fetch_status(self) -> dict[str, Any]:
+        service: dict[str, Any] = self.options.agents.get(
             f"/v1/services/{quote(self.name, safe='')}", owner=self.owner
         ).json()
-        self._answered_at = time.monotonic()
+        self._last_response_at = time.monotonic()
         return service
 
-    def _former(self, owner: str) -> Iterator[int]:
-        since = self.wanted.since_unix_s
-        query: dict[str, Any] = {**self._jobs_are(), "owner": owner}
+    def _past_job_ids(self, owner: str) -> Iterator[int]:
+        since = self.options.since_unix_s
+        query: dict[str, Any] = {**self._job_filter(), "owner": owner}
         limit = ENDED_MAX if since is None else None
-        for each in self.wanted.agents.get("/v1/jobs", **query, active_since=since, order="newest", limit=limit).json():
+        for each in self.options.agents.get(
+            "/v1/jobs", **query, active_since=since, order="newest", limit=limit
+        ).json():
             yield each["id"]
 
-    def _jobs_are(self) -> dict[str, str]:
+    def _job_filter(self) -> dict[str, str]:
         return {"service": self.name, "name": self.name}
 
-    def _new(self, jobs: set[int]) -> Iterator[TimedStream]:
-        for job in sorted(jobs - self._known):
-            self._known.add(job)
-            yield from self.wanted.of_task(job, 0, str(job))
+    def _new_streams(self, jobs: set[int]) -> Iterator[TimedStream]:
+        for job in sorted(jobs - self._seen_jobs):
+            self._seen_jobs.add(job)
+            yield from self.options.task_streams(job, 0, str(job))
 
 
 class SiteTasks(ServiceTasks):
     """The same of a site, which has one container at a time, or none while it sleeps."""
 
-    def _ask(self) -> dict[str, Any]:
-        site = self.wanted.agents.get(f"/v1/sites/{quote(self.name, safe=':')}").json()
-        self._answered_at = time.monotonic()
+    def _fetch_status(self) -> dict[str, Any]:
+        site = self.options.agents.get(f"/v1/sites/{quote(self.name, safe=':')}").json()
+        self._last_response_at = time.monotonic()
         return {"owner": site["owner"], "instances": [site] if site["job"] else []}
 
-    def _jobs_are(self) -> dict[str, str]:
+    def _job_filter(self) -> dict[str, str]:
         return {"name": "-".join(("site", *self.name.split(":")[2:]))}
 
 
-def _explain_silence(agents: Agents, job: JobTasks) -> None:
+def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
     """Say why tasks that wrote nothing may not have run at all."""
-    for task in whole_job(agents, job.path)["tasks"][:EXPLAINED_MAX]:
+    for task in fetch_full_job(agents, job.path)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
             print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
 
 
-def _print_timed(wanted: Wanted, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
+def _print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
     """Print them line by line; return whether there was nothing at all."""
     streams, printer = list(tasks), Printer(timestamps)
     for stream in streams:
         stream.others = streams
-    if wanted.follow:
-        coming = tasks.coming if isinstance(tasks, ServiceTasks) else lambda: None
-        streams = follow(streams, printer, coming)
+    if options.follow:
+        poll_new_streams = tasks.poll_new_streams if isinstance(tasks, ServiceTasks) else lambda: None
+        streams = follow(streams, printer, poll_new_streams)
     else:
-        print_present(streams, printer)
-    _tell_incomplete(streams)
+        print_existing(streams, printer)
+    _exit_if_incomplete(streams)
     return not any(stream.offset for stream in streams)
 
 
-def _print_as_it_is(wanted: Wanted, job: JobTasks) -> bool:
+def _print_raw(options: LogOptions, job: JobTasks) -> bool:
     """Print every byte: output first, then errors; return whether there was none."""
-    tasks, named = task_indices(wanted.agents, job), wanted.attempt
-    alone = bool(named) or not wanted.follow
+    tasks, selected_attempt = task_indices(options.agents, job), options.attempt
+    alone = bool(selected_attempt) or not options.follow
     streams = [
-        Stream(wanted.agents, job.id, index, name, prefixed=len(tasks) > 1, attempt=named, alone=alone)
+        Stream(options.agents, job.id, index, name, prefixed=len(tasks) > 1, attempt=selected_attempt, alone=alone)
         for index in tasks
-        for name in wanted.outputs
+        for name in options.outputs
     ]
     for stream in streams:
         stream.others = streams
-    if wanted.follow:
-        follow_patiently(streams)
+    if options.follow:
+        follow_with_retries(streams)
     else:
-        _copy_present(streams, chosen_here=not named)
-    _tell_incomplete(streams)
+        _copy_existing(streams, auto_selected=not selected_attempt)
+    _exit_if_incomplete(streams)
     return not any(stream.offset for stream in streams)
 
 
-def _tell_incomplete(streams: Iterable[Stream]) -> None:
+def _exit_if_incomplete(streams: Iterable[Stream]) -> None:
     if any(stream.incomplete for stream in streams):
         raise click.exceptions.Exit(INCOMPLETE)
 
 
-def _copy_present(streams: list[Stream], *, chosen_here: bool) -> None:
+def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
     """Print what there is now. Both outputs of a task are of the same attempt; if that is not the newest, say so."""
     chosen: dict[int, int | str] = {}
     for stream in streams:
         stream.attempt = chosen.get(stream.task, stream.attempt)
-        stream.copy_present()
-        if chosen_here and stream.task not in chosen and 0 < int(stream.attempt) < stream.newest:
-            whose = f" of task {stream.task}" if stream.prefixed else ""
+        stream.copy_existing()
+        if auto_selected and stream.task not in chosen and 0 < int(stream.attempt) < stream.newest:
+            task_text = f" of task {stream.task}" if stream.prefixed else ""
             print(
-                f"fofoca: Attempt {stream.newest}{whose} has no output yet. Showing attempt {stream.attempt}.",
+                f"fofoca: Attempt {stream.newest}{task_text} has no output yet. Showing attempt {stream.attempt}.",
                 file=sys.stderr,
             )
         chosen[stream.task] = stream.attempt
@@ -276,4 +282,4 @@ def task_indices(agents: Agents, job: JobTasks) -> list[int]:
     """Return the indices of a job's tasks, or of the named ones."""
     if size(job.tasks) == 1:
         return [job.tasks[0][0]]
-    return [int(task["index"]) for task in whole_job(agents, job.path)["tasks"]]
+    return [int(task["index"]) for task in fetch_full_job(agents, job.path)["tasks"]]

@@ -16,11 +16,11 @@ from node.base.client.api_client import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.base.terminal.streams import verbatim
 from node.cli import connect, output
-from node.cli.commands.protection import more_to_lose
-from node.cli.job_list import ASKS, asks
+from node.cli.commands.protection import describe_fault_tolerance
+from node.cli.job_list import REQUEST_COLUMNS, request_cells
 from node.cli.names import NODE
 from scheduler.core.clock import format_time
-from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME, STAND_IN, VERSION, given_labels
+from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 
 WATCH_INTERVAL_S = 1.0
 BAR_WIDTH = 5  # with which a usual row fits into 80 columns
@@ -32,7 +32,7 @@ BAR_WIDTH = 5  # with which a usual row fits into 80 columns
 @click.option("--labels", is_flag=True, help="Show all labels instead, including each node's capabilities.")
 @click.option("--overcommit", is_flag=True, help="Show committed, used and predicted resources, and resource pressure.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json: bool) -> None:
     """Show the nodes with their committed, used and offered resources. Of one node also show its tasks."""
     agents = connect.agents()
@@ -43,35 +43,35 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json
     table = print_labels if labels else print_overcommit if overcommit else print_nodes
 
     def show() -> None:
-        answer = agents.get(path).json()
-        table([answer] if name else answer)
+        response = agents.get(path).json()
+        table([response] if name else response)
         if name and table is print_nodes:
             print_tasks(agents, name)
-        elif table is print_nodes and (said := to_lose(agents)):
-            click.echo(said, err=True)
+        elif table is print_nodes and (note := fault_tolerance_note(agents)):
+            click.echo(note, err=True)
 
-    _once_or_again(watch, show)
+    _print_or_watch(watch, show)
 
 
 @click.command()
 @click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def members(watch: bool, as_json: bool) -> None:
     """Show the members as the asked node's gossip sees them."""
     agents = connect.agents()
     if as_json:
         output.print_json(agents.get("/v1/members").json())
         return
-    _once_or_again(watch, lambda: print_members(sorted(agents.get("/v1/members").json(), key=itemgetter("name"))))
+    _print_or_watch(watch, lambda: print_members(sorted(agents.get("/v1/members").json(), key=itemgetter("name"))))
 
 
-def to_lose(agents: Agents) -> str:
+def fault_tolerance_note(agents: Agents) -> str:
     """Say how many more hosts a protected cluster may lose; "" of another one, or where a node is too old to know."""
     with suppress(ClientError):
-        told = agents.get("/v1/cluster").json()
-        if told["protected"]:
-            return more_to_lose(told)
+        status = agents.get("/v1/cluster").json()
+        if status["protected"]:
+            return describe_fault_tolerance(status)
     return ""
 
 
@@ -83,19 +83,19 @@ def print_nodes(nodes: list[dict[str, Any]]) -> None:
 def print_tasks(agents: Agents, node: str) -> None:
     """Print what runs on a node, as far as the caller may see it."""
     rows = [
-        [f"{job['id']}.{task['index']}", job["name"], job["owner"], *asks(job["asked"])]
+        [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
         for job in agents.get("/v1/jobs", state="running", tasks="live").json()
         for task in job["listed"]
         if (task["node"], task["state"]) == (node, "running")
     ]
     listed = {row[0] for row in rows}
-    rows += [row for row in _of_absent_homes(agents, node) if row[0] not in listed]
+    rows += [row for row in _unreachable_home_rows(agents, node) if row[0] not in listed]
     if rows:
         print()
-        output.print_table(["TASK", "NAME", "OWNER", *ASKS], rows)
+        output.print_table(["TASK", "NAME", "OWNER", *REQUEST_COLUMNS], rows)
 
 
-def _of_absent_homes(agents: Agents, node: str) -> list[list[Any]]:
+def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
     """Return tasks whose jobs are in no list, because only the node itself knows of them."""
     try:
         tasks = agents.get(f"/v1/nodes/{quote(node, safe='')}/tasks").json()
@@ -117,42 +117,44 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
     head = ["NODE", "OF", "HAS", "PERMITS", "COMMITTED", "USED", "PEAK", "CONFIDENCE", "WAITING"]
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
-    for node in [*nodes, *([_together(alive)] if len(alive) > 1 else [])]:
+    for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:
         for name, field, text in (("cpu", "cpu_milli", _rough_cores), ("memory", "memory_bytes", _rough_size)):
-            has, peak = node["allocatable"], node.get("peak")
+            allocatable, peak = node["allocatable"], node.get("peak")
             ratio, learns = node["permitted"][name], name in (node.get("learns") or ())
-            permits = text({field: round(has[field] * ratio)})
+            permits = text({field: round(allocatable[field] * ratio)})
             rows.append([
-                node["name"], name, text(has), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
+                node["name"], name, text(allocatable), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
                 text(node["committed"]), text(node["used"]), text(peak) if peak else "",
                 f"{node.get('sure', 0):.0%}" if peak else "", f"{(node.get('pressure') or {}).get(name, 0):.0%}",
             ])  # fmt: skip
     output.print_table(head, rows)
 
 
-def _together(nodes: list[dict[str, Any]]) -> dict[str, Any]:
+def _aggregate_nodes(nodes: list[dict[str, Any]]) -> dict[str, Any]:
     """Return nodes as if they were one: the sums, the least that any is sure of, the most that is waited for on any."""
     fields = {"cpu": "cpu_milli", "memory": "memory_bytes"}
-    told = ["allocatable", "committed", "used", *(["peak"] if all(node.get("peak") for node in nodes) else [])]
-    sums = {part: {field: sum(node[part][field] for node in nodes) for field in fields.values()} for part in told}
+    summed_fields = ["allocatable", "committed", "used", *(["peak"] if all(node.get("peak") for node in nodes) else [])]
+    sums = {
+        part: {field: sum(node[part][field] for node in nodes) for field in fields.values()} for part in summed_fields
+    }
     permitted = {
         name: sum(node["allocatable"][field] * node["permitted"][name] for node in nodes)
         / (sums["allocatable"][field] or 1)
         for name, field in fields.items()
     }
     pressure = {name: max((node.get("pressure") or {}).get(name, 0) for node in nodes) for name in fields}
-    sure = min(node.get("sure", 0) for node in nodes)
+    confidence = min(node.get("sure", 0) for node in nodes)
     learns = [name for node in nodes for name in node.get("learns") or ()]
-    return {"name": "(all)", **sums, "permitted": permitted, "learns": learns, "pressure": pressure, "sure": sure}
+    return {"name": "(all)", **sums, "permitted": permitted, "learns": learns, "pressure": pressure, "sure": confidence}
 
 
 def print_labels(nodes: list[dict[str, Any]]) -> None:
     """Print the table of `fofoca nodes --labels`; nodes with the same labels share a row."""
-    sayers: dict[tuple[str, str], list[str]] = {}
+    nodes_by_label: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         for label, value in (node.get("labels") or {}).items():
-            sayers.setdefault((label, value), []).append(node["name"])
-    rows = [(label, value, ",".join(names)) for (label, value), names in sorted(sayers.items())]
+            nodes_by_label.setdefault((label, value), []).append(node["name"])
+    rows = [(label, value, ",".join(names)) for (label, value), names in sorted(nodes_by_label.items())]
     output.print_table(["LABEL", "VALUE", "NODES"], rows)
 
 
@@ -167,20 +169,26 @@ print_members = output.table(
 
 
 def _label_notes(labels: dict[str, str]) -> list[str]:
-    return [f"{name}={value}" if value else name for name, value in given_labels(labels).items() if name != STAND_IN]
+    return [
+        f"{name}={value}" if value else name
+        for name, value in operator_labels(labels).items()
+        if name != FAILOVER_LABEL
+    ]
 
 
 def _lost_host_row(node: dict[str, Any]) -> list[Any]:
     """Its amounts, state of work and version are those of its stand-in, so none is shown."""
-    at = node["labels"][STAND_IN]
-    notes = [f"{at} has taken over its jobs"] if node.get("stand_in", at) else []  # an older node doesn't say
+    failover_node = node["labels"][FAILOVER_LABEL]
+    notes = (
+        [f"{failover_node} has taken over its jobs"] if node.get("stand_in", failover_node) else []
+    )  # an older node doesn't say
     notes += _label_notes(node["labels"])
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 
 
 def _node_row(node: dict[str, Any]) -> list[Any]:
     labels = node.get("labels") or {}
-    if STAND_IN in labels:
+    if FAILOVER_LABEL in labels:
         return _lost_host_row(node)
     committed, allocatable, used = node.get("committed") or {}, node.get("allocatable") or {}, node.get("used") or {}
     notes = []
@@ -194,7 +202,7 @@ def _node_row(node: dict[str, Any]) -> list[Any]:
         notes[-1] += f": {node['trouble']}"
     elif node.get("trouble"):
         notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
-    notes += [_reserved(each) for each in node.get("reservations") or ()]
+    notes += [_format_reservation(each) for each in node.get("reservations") or ()]
     notes += [f"orphans of {home}: {count}" for home, count in (node.get("orphans") or {}).items()]
     if labels.get(RUNTIME) == PLAIN_PROCESSES:
         notes.append("no containers")
@@ -215,7 +223,7 @@ def _node_row(node: dict[str, Any]) -> list[Any]:
     ]
 
 
-def _reserved(window: dict[str, Any]) -> str:
+def _format_reservation(window: dict[str, Any]) -> str:
     begins, ends = format_time(window["start_unix_s"]), format_time(window["end_unix_s"])
     begun = window["start_unix_s"] <= time.time()
     return f"reserved as {window['name']} {f'until {ends}' if begun else f'from {begins} to {ends}'}"
@@ -234,7 +242,7 @@ def _rough_size(amounts: dict[str, int]) -> str:
     return f"{float(number):.{0 if float(number) >= 10 else 1}f}".removesuffix(".0") + unit
 
 
-def _once_or_again(watch: bool, print_table: Callable[[], None]) -> None:
+def _print_or_watch(watch: bool, print_table: Callable[[], None]) -> None:
     if not watch:
         print_table()
         return

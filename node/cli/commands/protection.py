@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.base.client.high_availability import order
-from node.base.errors import ClientError, NotNow
+from node.base.client.high_availability import set_high_availability
+from node.base.errors import ClientError, Conflict
 from node.cli import connect, output
 from node.cli.names import NODE
 
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
     from node.base.client.api_client import Agents
 
 HOSTS_MIN = 3
-ATTEMPTS, ATTEMPTS_APART_S = 3, 2.0
+ATTEMPTS, RETRY_INTERVAL_S = 3, 2.0
 
 
 @click.command("protect", short_help="Make the cluster highly available.")
 @click.argument("hosts", nargs=-1, type=NODE, metavar="[HOST]...")
 @click.option("--off", is_flag=True, help="Turn replication off, so that each host stores only its own jobs.")
-@output.told(lambda told: click.echo(in_a_line(told)))
-@connect.asks_node
+@output.json_option(lambda status: click.echo(short_summary(status)))
+@connect.connection_options
 def protect(hosts: tuple[str, ...], off: bool) -> Any:
     """Have jobs survive the loss of the host that they were submitted through: three hosts keep all records together,
     five where there are ten, in an etcd that the agents look after. Jobs go on meanwhile. HOSTs are three to five that
     should do it; otherwise they are chosen. `fofoca cluster join` does this on the third host by itself."""
     if off and hosts:
         raise click.UsageError("Cannot specify hosts with --off.", click.get_current_context())
-    return order(connect.agents(), protected=not off, hosts=hosts)
+    return set_high_availability(connect.agents(), protected=not off, hosts=hosts)
 
 
 @click.command("recover", short_help="Recover after etcd has permanently lost quorum.")
@@ -45,8 +45,8 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Recover from this host's records, using the agent configuration CONFIG. Use this if no agent can start.",
 )
-@output.told(lambda told: click.echo(summary(told)))
-@connect.asks_node
+@output.json_option(lambda status: click.echo(summary(status)))
+@connect.connection_options
 def recover(yes: bool, config: Path | None) -> Any:
     """Go on after most hosts that keep jobs' records were lost for good, with what one of the others has of them; new
     hosts then take the lost ones' places. Never while these may still run somewhere, cut off: what they take would be
@@ -55,8 +55,8 @@ def recover(yes: bool, config: Path | None) -> Any:
         return _recover_here(config, yes)
     agents = connect.agents()
     if not yes:
-        away = [each["node"] for each in agents.get("/v1/cluster").json()["members"] if each["away"]]
-        click.confirm(f"Are these hosts permanently gone: {', '.join(away) or '(none)'}?", abort=True, err=True)
+        unreachable = [each["node"] for each in agents.get("/v1/cluster").json()["members"] if each["away"]]
+        click.confirm(f"Are these hosts permanently gone: {', '.join(unreachable) or '(none)'}?", abort=True, err=True)
     return agents.post("/v1/cluster/recovery", {}).json()
 
 
@@ -65,117 +65,124 @@ def _recover_here(path: Path, yes: bool) -> Any:
 
     from node.base.config import agent
     from node.base.config.node_address import with_node_address
-    from node.ledger.managed_etcd.local_member import OwnPart
+    from node.ledger.managed_etcd.local_member import LocalMember
 
     config = with_node_address(agent.load(path))
-    own = OwnPart(config, config.data_dir)
-    members = dict(own.place.now.members)
+    local_member = LocalMember(config, config.data_dir)
+    members = dict(local_member.place.now.members)
     if config.node_name not in members:
-        raise NotNow(
+        raise Conflict(
             "Cannot recover from this host: it is not an etcd member. "
             f"The job records are on {', '.join(members) or 'the individual hosts, without replication'}."
         )
     others = ", ".join(name for name in members if name != config.node_name)
     if not yes:
         click.confirm(f"Are these hosts permanently gone: {others}?", abort=True, err=True)
-    trio.run(own.recover)
-    kept = {"node": config.node_name, "well": True, "away": False}
-    return {"name": config.cluster.name, "protected": True, "hosts_that_may_be_lost": 0, "members": [kept],
+    trio.run(local_member.recover)
+    member = {"node": config.node_name, "well": True, "away": False}
+    return {"name": config.cluster.name, "protected": True, "hosts_that_may_be_lost": 0, "members": [member],
             "unprotected": [], "own_etcd": []}  # fmt: skip
 
 
-def protect_if_undecided(agents: Agents) -> str:
+def enable_ha_if_undecided(agents: Agents) -> str:
     """Protect a cluster of three hosts or more about which nobody has decided; return what to say, "" for nothing."""
-    told: dict[str, Any] = {}
+    status: dict[str, Any] = {}
     with suppress(ClientError):  # the node that is asked may be older
-        told = agents.get("/v1/cluster").json()
-    if not told or told["decided"] or len(agents.get("/v1/nodes").json()) < HOSTS_MIN:
+        status = agents.get("/v1/cluster").json()
+    if not status or status["decided"] or len(agents.get("/v1/nodes").json()) < HOSTS_MIN:
         return ""
     for attempt in range(ATTEMPTS):
         try:
-            return in_a_line(order(agents, protected=True))
+            return short_summary(set_high_availability(agents, protected=True))
         except ClientError as error:
-            why = error
+            last_error = error
         if attempt < ATTEMPTS - 1:  # it may not have heard all of the others yet
-            time.sleep(ATTEMPTS_APART_S)
-    return f"The cluster is not highly available yet: {str(why).rstrip('.')}. Run `fofoca cluster protect` later."
+            time.sleep(RETRY_INTERVAL_S)
+    return (
+        f"The cluster is not highly available yet: {str(last_error).rstrip('.')}. Run `fofoca cluster protect` later."
+    )
 
 
-def in_a_line(told: Any) -> str:
+def short_summary(status: Any) -> str:
     """Say what is protected, and who keeps the records."""
-    if not told["protected"]:
+    if not status["protected"]:
         return "Each host stores only its own jobs. Run `fofoca cluster` for details."
-    count = told["hosts_that_may_be_lost"]
-    keepers = ", ".join(member["node"] for member in told["members"])
-    if unprotected := ", ".join(told["unprotected"]):
-        lost = f"Jobs submitted through {unprotected} are not replicated and would be lost with their host."
-        return f"Job records are stored on {keepers}. {lost}"
-    return f"Jobs survive the loss of any {count} host{'s' * (count != 1)}. Job records are stored on {keepers}."
+    count = status["hosts_that_may_be_lost"]
+    member_names = ", ".join(member["node"] for member in status["members"])
+    if unprotected := ", ".join(status["unprotected"]):
+        warning = f"Jobs submitted through {unprotected} are not replicated and would be lost with their host."
+        return f"Job records are stored on {member_names}. {warning}"
+    return f"Jobs survive the loss of any {count} host{'s' * (count != 1)}. Job records are stored on {member_names}."
 
 
-def summary(told: Any) -> str:
+def summary(status: Any) -> str:
     """Say in a few lines what may be lost, and what happens then."""
-    return "\n".join(_protected(told) if told["protected"] else _unprotected(told))
+    return "\n".join(_ha_summary(status) if status["protected"] else _non_ha_summary(status))
 
 
-def _begin(told: Any) -> str:
+def _summary_prefix(status: Any) -> str:
     """Name the cluster, and the hosts that are away just now."""
-    away = told.get("away") or ()  # an older node doesn't say
-    return f"Cluster {told['name']}: {', '.join(away)}{f' {_are(away)} unreachable; ' if away else ''}"
+    unreachable = status.get("away") or ()  # an older node doesn't say
+    return (
+        f"Cluster {status['name']}: "
+        f"{', '.join(unreachable)}{f' {_are(unreachable)} unreachable; ' if unreachable else ''}"
+    )
 
 
 def _are(names: Sized) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def more_to_lose(told: Any) -> str:
+def describe_fault_tolerance(status: Any) -> str:
     """Say how many more hosts a protected cluster may lose."""
-    count = told["hosts_that_may_be_lost"]
+    count = status["hosts_that_may_be_lost"]
     return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
 
 
-def _protected(told: Any) -> list[str]:
-    members = told["members"]
-    keepers = ", ".join(member["node"] for member in members)
-    away = ", ".join(member["node"] for member in members if member["away"])
-    many = len(members) // 2 + 1
-    if sum(member["well"] for member in members) < many:
+def _ha_summary(status: Any) -> list[str]:
+    members = status["members"]
+    member_names = ", ".join(member["node"] for member in members)
+    unreachable = ", ".join(member["node"] for member in members if member["away"])
+    quorum = len(members) // 2 + 1
+    if sum(member["well"] for member in members) < quorum:
         return [
-            f"Cluster {told['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
-            f"Job records are stored on {keepers}. Unreachable: {away or 'none'}.",
+            f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
+            f"Job records are stored on {member_names}. Unreachable: {unreachable or 'none'}.",
             "The cluster resumes automatically when these hosts return.",
             "If they are permanently gone, run: fofoca cluster recover",
         ]
     lines = [
-        f"{_begin(told)}{more_to_lose(told)}.",
+        f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
         "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
         "restart on nodes with free capacity.",
-        f"Job records are stored on {keepers}.",
-        f"If {many} of these hosts fail at once, no new tasks start until you run `fofoca cluster recover`.",
+        f"Job records are stored on {member_names}.",
+        f"If {quorum} of these hosts fail at once, no new tasks start until you run `fofoca cluster recover`.",
     ]
     if len(members) < HOSTS_MIN:
         lines[3] = "More hosts with etcd will replicate the records as soon as they are available."
-    if away:
+    if unreachable:
         lines[2] = (
-            f"Job records are stored on {keepers}. Unreachable: {away}. A member that stays unreachable is replaced."
+            f"Job records are stored on {member_names}. Unreachable: {unreachable}. "
+            "A member that stays unreachable is replaced."
         )
-    if told["unprotected"]:
+    if status["unprotected"]:
         lines.append(
-            f"Jobs submitted through {', '.join(told['unprotected'])} are not replicated and would be lost with their "
+            f"Jobs submitted through {', '.join(status['unprotected'])} are not replicated and would be lost with "
+            "their "
             "host."
         )
     return lines
 
 
-def _unprotected(told: Any) -> list[str]:
-    if told["own_etcd"] and not told["unprotected"]:
+def _non_ha_summary(status: Any) -> list[str]:
+    if status["own_etcd"] and not status["unprotected"]:
         return [
-            f"{_begin(told)}job records are stored in the external etcd from the nodes' configuration.",
+            f"{_summary_prefix(status)}job records are stored in the external etcd from the nodes' configuration.",
             "If a host fails, its pending jobs keep their queue positions, and its tasks restart on other nodes.",
             "Fault tolerance depends on that etcd. To check it, run: fofoca node check",
         ]
     return [
-        f"{_begin(told)}it is not highly available, so each host stores the jobs submitted through it.",
+        f"{_summary_prefix(status)}it is not highly available, so each host stores the jobs submitted through it.",
         "While a host is unreachable, the running tasks of its jobs continue and the rest wait. "
         "If its disk is lost, its jobs are lost.",
         "Jobs submitted through other hosts continue. Their tasks on the failed host restart elsewhere.",

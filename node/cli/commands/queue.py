@@ -16,17 +16,17 @@ from node.base.plain_text import without_controls
 from node.base.terminal.streams import unfiltered
 from node.cli import connect, output
 from node.cli.commands.nodes import print_nodes
-from node.cli.job_list import ASKS, asks
+from node.cli.job_list import REQUEST_COLUMNS, request_cells
 
-LOOK_INTERVAL_S = 1.0
+REFRESH_INTERVAL_S = 1.0
 SHOWN_IN_TOP = 15
 KEYS = {"day": "day", "user": "user", "account": "account", "job": "job"}
 COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
 
 
 @click.command()
-@output.told(lambda answer: print_queue(answer, len(answer["jobs"])))
-@connect.asks_node
+@output.json_option(lambda response: print_queue(response, len(response["jobs"])))
+@connect.connection_options
 def queue() -> Any:
     """Show the jobs that wait, best rank first, as the queue leader keeps them.
 
@@ -36,27 +36,27 @@ def queue() -> Any:
     return connect.agents().get("/v1/queue", asked=1).json()
 
 
-def print_queue(answer: dict[str, Any], count: int) -> None:
-    head = ["PLACE", "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *ASKS]
-    output.print_table(head, [_waiting(row) for row in answer["jobs"][:count]])
-    left = answer["waiting"] - min(count, len(answer["jobs"]))
+def print_queue(response: dict[str, Any], count: int) -> None:
+    head = ["PLACE", "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *REQUEST_COLUMNS]
+    output.print_table(head, [_queue_row(row) for row in response["jobs"][:count]])
+    left = response["waiting"] - min(count, len(response["jobs"]))
     if left > 0:
-        print(f"... and {left} more in the queue of leader {answer['leader']}")
+        print(f"... and {left} more in the queue of leader {response['leader']}")
 
 
-def _waiting(row: dict[str, Any]) -> list[Any]:
-    place = row["position"] if row["position"] is not None else "-"
+def _queue_row(row: dict[str, Any]) -> list[Any]:
+    position = row["position"] if row["position"] is not None else "-"
     age = output.duration(row["waiting_s"])
     when = [age, row["wanted"], starts_in(row.get("start_in_s"))]
     return [
-        place,
+        position,
         row["job"],
         row["owner"],
         row["account"],
         row["priority"],
         *when,
         _note(row),
-        *asks(row.get("asked")),
+        *request_cells(row.get("asked")),
     ]
 
 
@@ -74,7 +74,7 @@ def _note(row: dict[str, Any]) -> str:
 
 @click.command()
 @click.option("--once", is_flag=True, help="Print once and exit.")
-@connect.asks_node
+@connect.connection_options
 def top(once: bool) -> None:
     """Watch the cluster: its nodes, the line of waiting jobs, and the newest jobs; until interrupted."""
     agents = connect.agents()
@@ -89,16 +89,23 @@ def _print_top(agents: Agents) -> None:
     print()
     print_queue(agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP)
     print()
-    answer = agents.get("/v1/jobs")
-    jobs = [each for each in answer.json() if each["state"] in ("running", "pending")]
+    response = agents.get("/v1/jobs")
+    jobs = [each for each in response.json() if each["state"] in ("running", "pending")]
     rows = [
-        [each["id"], each["name"], each["owner"], each["state"], _counts(each["tasks"]), *asks(each.get("asked"))]
+        [
+            each["id"],
+            each["name"],
+            each["owner"],
+            each["state"],
+            _counts(each["tasks"]),
+            *request_cells(each.get("asked")),
+        ]
         for each in jobs[-SHOWN_IN_TOP:][::-1]
     ]
-    output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *ASKS], rows)
+    output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *REQUEST_COLUMNS], rows)
     if len(jobs) > len(rows):
         print(f"... and {len(jobs) - len(rows)} older jobs")
-    if missing := answer.missing:
+    if missing := response.missing:
         print(f"No response from {missing}. Jobs submitted there are not listed.")
 
 
@@ -121,7 +128,7 @@ def _live(print_once: Callable[[], None]) -> None:
             with redirect_stdout(text):
                 print_once()
             live.update(Text(without_controls(text.getvalue())), refresh=True)
-            time.sleep(LOOK_INTERVAL_S)
+            time.sleep(REFRESH_INTERVAL_S)
 
 
 @click.command()
@@ -138,7 +145,7 @@ def _live(print_once: Callable[[], None]) -> None:
 @click.option("--account", metavar="NAME", help="Show only this account.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with times in whole milliseconds.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with times in whole milliseconds.")
-@connect.asks_node
+@connect.connection_options
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
     """Show the resources that ended attempts reserved and used, added up by day, user, account or job."""
     chosen = keys.split(",")
@@ -148,26 +155,26 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
             f"--by: {unknown!r} is not valid. Use one or more of {', '.join(KEYS)}.", click.get_current_context()
         )
     by = "job" if "job" in chosen else "day"
-    answer = connect.agents().get("/v1/usage", by=by, first=wanted["first"], last=wanted["last"])
-    rows = [row for row in answer.json() if all(wanted[key] in (None, row[key]) for key in ("user", "account"))]
-    sums = add_up(rows, chosen)
+    response = connect.agents().get("/v1/usage", by=by, first=wanted["first"], last=wanted["last"])
+    rows = [row for row in response.json() if all(wanted[key] in (None, row[key]) for key in ("user", "account"))]
+    sums = sum_by_keys(rows, chosen)
     if as_json:
         output.print_json(sums)
     elif as_csv:
         _print_csv(chosen, sums)
     else:
         _print_usage(chosen, sums)
-    if missing := answer.missing:
+    if missing := response.missing:
         print(f"fofoca: No response from {missing}. Jobs submitted there are not included.", file=sys.stderr)
 
 
-def add_up(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
+def sum_by_keys(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
     """Add rows with the same keys. Nothing is rounded, so any grouping has the same sum."""
     sums: defaultdict[tuple[Any, ...], dict[str, int]] = defaultdict(lambda: dict.fromkeys(COUNTERS, 0))
     for row in rows:
-        of_group = sums[tuple(row[key] for key in keys)]
+        totals = sums[tuple(row[key] for key in keys)]
         for counter in COUNTERS:
-            of_group[counter] += row[counter]
+            totals[counter] += row[counter]
     return [dict(zip(keys, group, strict=True)) | sums[group] for group in sorted(sums)]
 
 
@@ -179,10 +186,10 @@ def _print_csv(keys: list[str], sums: list[dict[str, Any]]) -> None:
 
 def _print_usage(keys: list[str], sums: list[dict[str, Any]]) -> None:
     head = [*(key.upper() for key in keys), "TASKS", "OK", "RUN", "CORE HOURS", "GIB HOURS", "CHARGED", "CPU USED"]
-    output.print_table(head, [[row[key] for key in keys] + _figures(row) for row in sums])
+    output.print_table(head, [[row[key] for key in keys] + _usage_cells(row) for row in sums])
 
 
-def _figures(row: dict[str, Any]) -> list[Any]:
+def _usage_cells(row: dict[str, Any]) -> list[Any]:
     hours = [row[name] / 3_600_000 for name in ("core_ms", "charged_ms", "cpu_ms")]
     gib_hours = row["memory_mib_s"] / 1024 / 3600
     run = output.duration(row["run_ms"] / 1000)

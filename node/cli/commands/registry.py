@@ -25,7 +25,7 @@ def registry() -> None:
     """
 
 
-def _how(command: Any) -> Any:
+def _registry_options(command: Any) -> Any:
     """Options of how a registry is called."""
     options = (
         click.option(
@@ -52,11 +52,11 @@ def _how(command: Any) -> Any:
 
 @registry.command("allow", short_help="Allow pulling images from a registry.")
 @click.argument("host", metavar="HOST[:PORT]")
-@_how
-@connect.asks_node
+@_registry_options
+@connect.connection_options
 def allow(host: str, **how: Any) -> None:
     """Let every node pull images from a registry, or change how it is called; options not given stay."""
-    _put(host, _order(**how))
+    _put(host, _request_body(**how))
 
 
 @registry.command("login", short_help="Log in to a registry.")
@@ -69,8 +69,8 @@ def allow(host: str, **how: Any) -> None:
     help="Password. Other users on this machine may see it. Omit the option to be prompted.",
 )
 @click.option("--password-stdin", is_flag=True, help="Read the password from standard input.")
-@_how
-@connect.asks_node
+@_registry_options
+@connect.connection_options
 def login(host: str, user: str | None, password: str | None, password_stdin: bool, **how: Any) -> None:
     """Allow a registry, and have every node pull from it as a user.
 
@@ -82,28 +82,28 @@ def login(host: str, user: str | None, password: str | None, password_stdin: boo
         raise CommandError("Cannot prompt for credentials without a terminal. Use --user and --password-stdin.")
     user = user or click.prompt("User", err=True)
     password = password if password is not None else click.prompt("Password", hide_input=True, err=True)
-    _put(host, {**_order(**how), "user": user, "password": password})
+    _put(host, {**_request_body(**how), "user": user, "password": password})
     print(f"All nodes now pull from {host} as {user}.", file=sys.stderr)
 
 
-def _order(
+def _request_body(
     beside: tuple[str, ...], mirror: tuple[str, ...], registry_ca: Path | None, plain_http: bool | None
 ) -> dict[str, Any]:
-    order: dict[str, Any] = {"beside": beside or None, "mirrors": mirror or None, "plain_http": plain_http}
+    body: dict[str, Any] = {"beside": beside or None, "mirrors": mirror or None, "plain_http": plain_http}
     if registry_ca is not None:
         try:
-            order["authorities"] = registry_ca.read_text(errors="replace")
+            body["authorities"] = registry_ca.read_text(errors="replace")
         except OSError as error:
             raise CommandError(f"--registry-ca: Cannot read the certificate file {registry_ca}: {error}.") from None
-    return {key: value for key, value in order.items() if value is not None}
+    return {key: value for key, value in body.items() if value is not None}
 
 
-def _put(host: str, order: dict[str, Any]) -> None:
+def _put(host: str, body: dict[str, Any]) -> None:
     agents, path = connect.agents(), _path(host)
-    if "beside" in order:  # registries name one after the other, and need them all
+    if "beside" in body:  # registries name one after the other, and need them all
         known = (each for each in agents.get("/v1/registries").json() if each["host"] == registry_host(host))
-        order["beside"] = list(dict.fromkeys([*next(known, {"beside": []})["beside"], *order["beside"]]))
-    agents.put(path, order)
+        body["beside"] = list(dict.fromkeys([*next(known, {"beside": []})["beside"], *body["beside"]]))
+    agents.put(path, body)
 
 
 def _path(host: str) -> str:
@@ -114,12 +114,12 @@ def _path(host: str) -> str:
 
 
 @registry.command("ls", short_help="List the allowed registries.")
-@output.told(
+@output.json_option(
     output.table(
         REGISTRY="host", USER=lambda each: each["user"] or "-", MIRRORS=lambda each: " ".join(each["mirrors"]) or "-"
     )
 )
-@connect.asks_node
+@connect.connection_options
 def list_registries() -> Any:
     """List the registries that images may be pulled from."""
     return connect.agents().get("/v1/registries").json()
@@ -127,7 +127,7 @@ def list_registries() -> Any:
 
 @registry.command("rm", short_help="Remove registries from the allowed list.")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST[:PORT]...")
-@connect.asks_node
+@connect.connection_options
 def remove(hosts: tuple[str, ...]) -> None:
     """Pull nothing more from registries, and forget the logins there. Images that are here stay."""
     agents = connect.agents()

@@ -18,14 +18,14 @@ from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.job_syntax import job_name
 from node.base.plain_text import printable
 from node.cli import connect, job_body
-from node.cli.commands.wait import RETRY_S, ending, may_pass, wait_for
+from node.cli.commands.wait import RETRY_S, describe_outcome, is_retryable, wait_for
 from node.cli.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
 from node.cli.options import job
 from node.cli.output import print_warnings
 from node.cli.task_output import Stream, follow_all
-from node.cli.task_pages import whole_job, with_all_tasks
+from node.cli.task_pages import fetch_full_job, with_all_tasks
 
-WAITS_SAID_AFTER_S = 1.0
+EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0
 STOP_S_MAX = 30.0
 """How long to wait for the tasks of a cancelled job."""
@@ -42,7 +42,7 @@ CODE_MAX = 255
 )
 @click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
-@connect.asks_node
+@connect.connection_options
 def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
     """Run a job and stay with it: its tasks' output comes here, and the exit code is theirs.
 
@@ -59,49 +59,51 @@ def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **g
     """
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    taken = job_body.ask(command, given, attached=1)
+    accepted = job_body.submit_job(command, given, attached=1)
     if not quiet:
-        print_warnings(taken)
-    job_id: int = taken["id"]
+        print_warnings(accepted)
+    job_id: int = accepted["id"]
     agents = connect.agents()
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    outputs = [_Output(agents, job_id, name, descriptor) for name, descriptor in (("stdout", 1), ("stderr", 2))]
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    outputs = [_OutputThread(agents, job_id, name, descriptor) for name, descriptor in (("stdout", 1), ("stderr", 2))]
     try:
         for output in outputs:
             output.start()
-        ended = _wait(agents, job_id, quiet)
+        finished_job = _wait(agents, job_id, quiet)
         for output in outputs:
             output.join()
     except KeyboardInterrupt:
-        unread = any(output.unread for output in outputs)
-        _cancel(agents, job_id, quiet or unread, [] if unread else outputs)
-        raise click.exceptions.Exit(PIPE_CLOSED if unread else INTERRUPTED) from None
+        pipe_closed = any(output.pipe_closed for output in outputs)
+        _cancel(agents, job_id, quiet or pipe_closed, [] if pipe_closed else outputs)
+        raise click.exceptions.Exit(PIPE_CLOSED if pipe_closed else INTERRUPTED) from None
     finally:
-        signal.signal(signal.SIGTERM, before)
-    if ended["state"] != "succeeded" and not quiet:
-        print(f"fofoca: {ending(ended)}", file=sys.stderr)
-    raise click.exceptions.Exit(code_of(ended) or (INCOMPLETE if any(each.incomplete for each in outputs) else 0))
+        signal.signal(signal.SIGTERM, previous_handler)
+    if finished_job["state"] != "succeeded" and not quiet:
+        print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
+    raise click.exceptions.Exit(
+        job_exit_code(finished_job) or (INCOMPLETE if any(each.incomplete for each in outputs) else 0)
+    )
 
 
-def _with_terminal(command: tuple[str, ...], given: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
+def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
     from node.cli import interactive as session
 
-    session.check(given, command)
-    name = given["name"] or os.path.basename(command[0])
-    holder = ("sh", "-c", session.HOLDER)
-    taken = job_body.ask(holder, {**given, "name": job_name(name)})
-    print_warnings(taken)
+    session.check(options, command)
+    name = options["name"] or os.path.basename(command[0])
+    placeholder = ("sh", "-c", session.PLACEHOLDER_SCRIPT)
+    accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name)})
+    print_warnings(accepted)
     agents = connect.agents()
-    raise click.exceptions.Exit(session.run(agents, taken["id"], command, interactive=interactive, tty=tty))
+    raise click.exceptions.Exit(session.run(agents, accepted["id"], command, interactive=interactive, tty=tty))
 
 
-def code_of(ended: dict[str, Any]) -> int:
+def job_exit_code(finished_job: dict[str, Any]) -> int:
     """Return the exit code for a job's end."""
-    codes = [_code_of_task(task) for task in ended["tasks"]]
-    return max(codes, default=TASK_FAILED) or (0 if ended["state"] == "succeeded" else TASK_FAILED)
+    codes = [_task_exit_code(task) for task in finished_job["tasks"]]
+    return max(codes, default=TASK_FAILED) or (0 if finished_job["state"] == "succeeded" else TASK_FAILED)
 
 
-def _code_of_task(task: dict[str, Any]) -> int:
+def _task_exit_code(task: dict[str, Any]) -> int:
     if task["state"] == "succeeded":
         return 0
     if task["state"] == "cancelled":  # how it took that may be known by now, or not
@@ -113,45 +115,48 @@ def _code_of_task(task: dict[str, Any]) -> int:
 
 
 def _wait(agents: Agents, job_id: int, quiet: bool) -> dict[str, Any]:
-    ended = wait_for(agents, job_id, time.monotonic() + WAITS_SAID_AFTER_S, known=True)
-    if ended is None and not quiet:
+    finished_job = wait_for(agents, job_id, time.monotonic() + EXPLAIN_AFTER_S, known=True)
+    if finished_job is None and not quiet:
         with contextlib.suppress(AgentUnreachable, ApiProblem):  # an agent may just be restarted
-            ended = _tell_why_it_waits(agents, job_id)
-    ended = ended or wait_for(agents, job_id, None, known=True) or {"tasks": []}
-    return with_all_tasks(ended, lambda first: agents.get(f"/v1/jobs/{job_id}", first=first).json())
+            finished_job = _print_pending_reason(agents, job_id)
+    finished_job = finished_job or wait_for(agents, job_id, None, known=True) or {"tasks": []}
+    return with_all_tasks(finished_job, lambda first: agents.get(f"/v1/jobs/{job_id}", first=first).json())
 
 
-def _tell_why_it_waits(agents: Agents, job_id: int) -> dict[str, Any] | None:
+def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
     """Say once why the job waits; on a terminal also show its image's progress. Return it if it ends meanwhile."""
-    said, ended = "", None
-    while ended is None:
+    last_printed, finished_job = "", None
+    while finished_job is None:
         explained = agents.get(f"/v1/jobs/{job_id}/explain").json()
         if explained["state"] != "pending":
             return None
-        doing = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
-        if (text := doing or said or explained["summary"]) != said:
+        activity = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
+        if (text := activity or last_printed or explained["summary"]) != last_printed:
             does = "waits" if explained["pending_tasks"] else "starts"
             print(f"fofoca: job {job_id} {does}: {printable(text)}", file=sys.stderr)
         if explained["pending_tasks"] or not sys.stderr.isatty():
             return None
-        said = text
-        ended = wait_for(agents, job_id, time.monotonic() + PROGRESS_S, known=True)
-    return ended
+        last_printed = text
+        finished_job = wait_for(agents, job_id, time.monotonic() + PROGRESS_S, known=True)
+    return finished_job
 
 
-def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_Output]) -> None:
+def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_OutputThread]) -> None:
     """Cancel the job, and wait for its end and its last output. A second Ctrl-C ends this wait."""
     with contextlib.suppress(KeyboardInterrupt):
         agents.delete(f"/v1/jobs/{job_id}")
         deadline = time.monotonic() + STOP_S_MAX
-        ended = wait_for(agents, job_id, deadline, known=True)
+        finished_job = wait_for(agents, job_id, deadline, known=True)
         for output in outputs:
             output.join(max(0.0, deadline - time.monotonic()))
         if not quiet:
-            print(f"fofoca: {ending(ended) if ended else f'job {job_id} is being cancelled'}", file=sys.stderr)
+            print(
+                f"fofoca: {describe_outcome(finished_job) if finished_job else f'job {job_id} is being cancelled'}",
+                file=sys.stderr,
+            )
 
 
-class _Output(threading.Thread):
+class _OutputThread(threading.Thread):
     """Prints one of the two streams of every task, across restarts of agents and for as long as it takes.
 
     `unread`: the reader has gone. `incomplete`: some output is missing.
@@ -163,31 +168,33 @@ class _Output(threading.Thread):
         self._job_id = job_id
         self._name = name
         self._descriptor = descriptor
-        self.unread = self.incomplete = False
+        self.pipe_closed = self.incomplete = False
 
     def run(self) -> None:
         try:
             self._copy()
         except BrokenPipeError:
             # End as a local command would: the main thread takes this signal for Ctrl-C.
-            self.unread = True
+            self.pipe_closed = True
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         except OSError as error:
-            where = f"Run `fofoca logs {self._job_id}` to see the output stored on the node."
-            print(f"fofoca: Cannot write {self._name}: {error.strerror}. {where}", file=sys.stderr)
+            hint = f"Run `fofoca logs {self._job_id}` to see the output stored on the node."
+            print(f"fofoca: Cannot write {self._name}: {error.strerror}. {hint}", file=sys.stderr)
             self.incomplete = True
 
     def _copy(self) -> None:
         streams: list[Stream] = []
-        answered_at: float | None = time.monotonic()  # when the job was taken
+        last_response_at: float | None = time.monotonic()  # when the job was taken
         while not streams or any(not stream.ended for stream in streams):
             try:
                 streams = streams or self._streams()
-                answered_at = answered_at or time.monotonic()
+                last_response_at = last_response_at or time.monotonic()
                 follow_all(streams)
             except (AgentUnreachable, ApiProblem) as error:
-                answered_at = max((each.answered_at for each in streams if each.answered_at), default=answered_at)
-                if not may_pass(error, answered_at):
+                last_response_at = max(
+                    (each.last_response_at for each in streams if each.last_response_at), default=last_response_at
+                )
+                if not is_retryable(error, last_response_at):
                     print(f"fofoca: The rest of {self._name} is unavailable: {error}", file=sys.stderr)
                     self.incomplete = True
                     return
@@ -195,7 +202,7 @@ class _Output(threading.Thread):
         self.incomplete = any(stream.incomplete for stream in streams)
 
     def _streams(self) -> list[Stream]:
-        tasks = whole_job(self._agents, f"/v1/jobs/{self._job_id}")["tasks"]
+        tasks = fetch_full_job(self._agents, f"/v1/jobs/{self._job_id}")["tasks"]
         several = len(tasks) > 1
         return [
             Stream(

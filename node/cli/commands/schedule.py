@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.notation.timezone import own_timezone
+from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
 from node.cli import connect, job_body, output
 from node.cli.bulk import for_each
@@ -34,7 +34,7 @@ _print_schedules = output.table(
     OWNER="owner",
     EVERY="every",
     TIME_ZONE="timezone",
-    NEXT=lambda each: "paused" if each["paused"] else moment(each["next_unix_s"]),
+    NEXT=lambda each: "paused" if each["paused"] else format_local_time(each["next_unix_s"]),
     LAST=lambda each: each["runs"][-1]["state"] if each["runs"] else "",
     **{"": lambda each: each["doing"] or (each["runs"][-1]["reason"] if each["runs"] else "")},
 )
@@ -42,79 +42,85 @@ _print_schedules = output.table(
 
 @schedule.command("ls", short_help="List schedules.")
 @click.option("--owner", metavar="USER", help="List only this user's schedules.")
-@output.told(_print_schedules, "Print JSON, including recent runs.")
-@connect.asks_node
+@output.json_option(_print_schedules, "Print JSON, including recent runs.")
+@connect.connection_options
 def list_schedules(owner: str | None) -> Any:
     """List your schedules; operators see everybody's."""
     return connect.agents().get("/v1/schedules", owner=owner).json()
 
 
-_print_runs = output.table(FOR=lambda run: moment(run["unix_s"]), JOB="job", STATE="state", **{"": "reason"})
+_print_runs = output.table(FOR=lambda run: format_local_time(run["unix_s"]), JOB="job", STATE="state", **{"": "reason"})
 
 
-def _print_schedule(told: dict[str, Any]) -> None:
-    print(summary(told))
-    _print_runs(told["runs"])
+def _print_schedule(status: dict[str, Any]) -> None:
+    print(summary(status))
+    _print_runs(status["runs"])
 
 
 @schedule.command("show", short_help="Show a schedule and its recent runs.")
 @name_argument
 @owner_option
-@output.told(_print_schedule)
-@connect.asks_node
+@output.json_option(_print_schedule)
+@connect.connection_options
 def show(name: str, owner: str | None) -> Any:
     """Show when a schedule runs, and what became of its last ten runs."""
     return connect.agents().get(_path(name), owner=owner).json()
 
 
-def _step(name: str, text: str, help_text: str) -> None:
+def _add_action_command(name: str, text: str, help_text: str) -> None:
     """Add a command that tells schedules to do something."""
 
     @schedule.command(name, short_help=text, help=help_text)
     @names_argument
     @owner_option
-    @connect.asks_node
+    @connect.connection_options
     def command(names: tuple[str, ...], owner: str | None) -> None:
         agents = connect.agents()
 
-        def tell(each: str) -> None:
+        def apply_action(each: str) -> None:
             if name == "rm":
                 agents.delete(_path(each), owner=owner)
                 return
-            told = agents.post(f"{_path(each)}/{name}", {}, owner=owner).json()
-            print(told["runs"][-1]["job"] if name == "run" else summary(told))
+            status = agents.post(f"{_path(each)}/{name}", {}, owner=owner).json()
+            print(status["runs"][-1]["job"] if name == "run" else summary(status))
 
-        for_each(names, tell)
+        for_each(names, apply_action)
 
 
-_step("pause", "Pause schedules.", "Pause schedules, so that they start no new runs. Running jobs continue.")
-_step("resume", "Resume paused schedules.", "Resume paused schedules. Runs that were due during the pause are skipped.")
-_step("run", "Run schedules once, immediately.", "Start one extra run of each schedule now, and print the job IDs.")
-_step("rm", "Remove schedules.", "Remove schedules. Running jobs continue.")
+_add_action_command(
+    "pause", "Pause schedules.", "Pause schedules, so that they start no new runs. Running jobs continue."
+)
+_add_action_command(
+    "resume", "Resume paused schedules.", "Resume paused schedules. Runs that were due during the pause are skipped."
+)
+_add_action_command(
+    "run", "Run schedules once, immediately.", "Start one extra run of each schedule now, and print the job IDs."
+)
+_add_action_command("rm", "Remove schedules.", "Remove schedules. Running jobs continue.")
 
 
 def create(
-    command: tuple[str, ...], given: dict[str, Any], times: dict[str, str | None], *, test: bool
+    command: tuple[str, ...], options: dict[str, Any], times: dict[str, str | None], *, test: bool
 ) -> dict[str, Any]:
     """Have a job run by the clock, or only `test` that. Without --name it changes no other schedule of the command."""
-    body = {**job_body.submission(command, given), **{name: value for name, value in times.items() if value}}
-    body.setdefault("timezone", own_timezone())
-    flags = {"new": not given["name"], "strict": given["strict"], "test": test}
-    query = {name: 1 for name, asked in flags.items() if asked}
-    with job_body.naming_options():
-        told: dict[str, Any] = connect.agents().put(_path(body.get("name", "job")), body, **query).json()
-    output.print_warnings(told)
-    return told
+    body = {**job_body.build_submission(command, options), **{name: value for name, value in times.items() if value}}
+    body.setdefault("timezone", local_timezone())
+    flags = {"new": not options["name"], "strict": options["strict"], "test": test}
+    query = {name: 1 for name, enabled in flags.items() if enabled}
+    with job_body.errors_with_option_names():
+        status: dict[str, Any] = connect.agents().put(_path(body.get("name", "job")), body, **query).json()
+    output.print_warnings(status)
+    return status
 
 
-def summary(told: dict[str, Any]) -> str:
+def summary(status: dict[str, Any]) -> str:
     """Return a line about a schedule."""
-    following = "paused" if told["paused"] else f"next at {moment(told['next_unix_s'])}"
-    doing = f"; {printable(told['doing'])}" if told["doing"] else ""
-    return f"{told['name']}: every {told['every']} ({told['timezone']}), {following}{doing}"
+    next_run = "paused" if status["paused"] else f"next at {format_local_time(status['next_unix_s'])}"
+    activity = f"; {printable(status['doing'])}" if status["doing"] else ""
+    return f"{status['name']}: every {status['every']} ({status['timezone']}), {next_run}{activity}"
 
 
-def moment(unix_s: float | None) -> str:
+def format_local_time(unix_s: float | None) -> str:
     """Write a moment in the time zone of who reads it."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s)) if unix_s else "never"
 

@@ -18,24 +18,24 @@ from node.base.plain_text import printable
 from node.cli import connect, job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import compose_volumes
-from node.cli.commands.wait import RETRY_S, ending, may_pass, wait_for
+from node.cli.commands.wait import RETRY_S, describe_outcome, is_retryable, wait_for
 from node.cli.compose.values import COMPLETED, HEALTHY, SeveralServices
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import SERVICE
 from node.cli.options import job
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
-from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, shortened
+from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, truncate_with_hash
 
 POLL_S = 10.0
 READ_MARGIN_S = 15.0
 EXPLAINED_MAX = 20
 """Of more services their keepers are not asked one by one."""
-BACK_S_MAX = 60.0
+ROLLBACK_S_MAX = 60.0
 """How long to wait for the former version after a new one was given up."""
-NAME, WRITTEN, EACH, FIRST = "service_name", "service_file", "each_service", "first_word"
+NAME, FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_name", "service_file", "each_service", "first_word"
 PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
-LATER = "service_waits"
+DEFERRED_WAITS = "service_waits"
 """While all services of a file are deployed: the waits for those that no other needs healthy."""
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
@@ -66,33 +66,33 @@ class DeployCommand(job.JobCommand):
         try:
             rest = super().parse_args(ctx, args[1:] if named else args)
         except SeveralServices as several:
-            ctx.meta[EACH] = [[name, *words] for name in several.names]
+            ctx.meta[PER_SERVICE_ARGS] = [[name, *words] for name in several.names]
             return []
-        ctx.params["command"] = ctx.params["command"] or ctx.meta.get(WRITTEN, ())
+        ctx.params["command"] = ctx.params["command"] or ctx.meta.get(FILE_COMMAND, ())
         return rest
 
     def invoke(self, ctx: click.Context) -> Any:
         """Deploy the service, or one after the other all of a file, once each has been read."""
-        if EACH not in ctx.meta:
+        if PER_SERVICE_ARGS not in ctx.meta:
             return super().invoke(ctx)
         contexts = []
-        for words in ctx.meta.pop(EACH):
+        for words in ctx.meta.pop(PER_SERVICE_ARGS):
             each = self.make_context(ctx.info_name, words, parent=ctx.parent)
             contexts.append((each, dict(each.meta)))  # contexts of one program share it
-        later: list[Callable[[], None]] = []
+        deferred_waits: list[Callable[[], None]] = []
         for each, meta in contexts:
             if each.params["as_json"]:
                 raise click.UsageError(
                     "--json supports only one service. Specify the service name as the first argument.", ctx
                 )
-            project = shortened(meta[PROJECT], PROJECT_LENGTH_MAX)
+            project = truncate_with_hash(meta[PROJECT], PROJECT_LENGTH_MAX)
             with each.scope(cleanup=False):  # a missing external volume stops the deploy before the first service
                 compose_volumes.locate(each.params["named_volumes"], project, each.params["owner"])
         for each, meta in contexts:
-            each.meta.update(meta | {LATER: later})
+            each.meta.update(meta | {DEFERRED_WAITS: deferred_waits})
             with each:
                 super().invoke(each)
-        _wait_for_all(later)
+        _wait_for_all(deferred_waits)
         return None
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
@@ -106,14 +106,14 @@ class DeployCommand(job.JobCommand):
 
 def _wait_for_all(waits: list[Callable[[], None]]) -> None:
     """One that does not get well keeps none of the others from being told."""
-    troubles = []
+    errors = []
     for wait in waits:
         try:
             wait()
         except CommandError as error:
-            troubles.append(str(error))
-    if troubles:
-        raise CommandError(" ".join(each.rstrip(".") + "." for each in troubles), TASK_FAILED)
+            errors.append(str(error))
+    if errors:
+        raise CommandError(" ".join(each.rstrip(".") + "." for each in errors), TASK_FAILED)
 
 
 class FileOption(click.Option):
@@ -125,13 +125,13 @@ class FileOption(click.Option):
         return super().handle_parse_result(ctx, opts, args)
 
 
-def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
+def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
     if paths and not context.resilient_parsing:
         copies = context.meta[COPIES]
         from_file = read_service_file(
-            paths, context.meta[NAME], context.meta[PROJECT], context.command, copies_folders=copies
+            paths, context.meta[NAME], context.meta[PROJECT], context.command, copy_directories=copies
         )
-        context.meta[NAME], context.meta[WRITTEN], context.default_map, context.meta[PROJECT], awaited = from_file
+        context.meta[NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT], awaited = from_file
         context.meta[AWAITED] = awaited
 
 
@@ -155,7 +155,7 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     type=click.Path(),
     expose_value=False,
     is_eager=True,
-    callback=_take_file,
+    callback=_load_file,
     help="Read options and the command from a TOML file, or services from a Compose file. "
     "Additional Compose files override the first.",
 )
@@ -181,7 +181,7 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 @detach_option
 @json_option
 @owner_option
-@connect.asks_node
+@connect.connection_options
 def deploy(
     command: tuple[str, ...],
     replicas: int | None,
@@ -214,74 +214,76 @@ def deploy(
             "The service name is missing. Specify it first, as in `fofoca service deploy web --image shop`.", context
         )
     body = {**job_body.body_of(command, given), "name": name}
-    job_body.refuse_empty(context, given)
+    job_body.reject_empty_values(context, given)
     body |= {key: value for key, value in (("replicas", replicas), ("at_once", at_once)) if value is not None}
-    if project := shortened(context.meta[PROJECT], PROJECT_LENGTH_MAX):
+    if project := truncate_with_hash(context.meta[PROJECT], PROJECT_LENGTH_MAX):
         body.setdefault("placement", {}).setdefault("labels", []).append(LABEL + project)
     if owner and (folders or read_only_folders):
         raise CommandError("--copy-folders cannot fill another user's volumes. Deploy as that user, without --owner.")
     compose_volumes.use_named_volumes(body, named_volumes, project, owner)
     agents = connect.agents()
-    send = agents.put if anew or WRITTEN in context.meta else agents.patch
+    send = agents.put if anew or FILE_COMMAND in context.meta else agents.patch
     runs_once = context.meta.get(AWAITED) == COMPLETED
     if not plan:
         validate = None if runs_once else partial(send, _path(name), body, owner=owner, plan=1)
-        with job_body.naming_options():
+        with job_body.errors_with_option_names():
             compose_volumes.copy_folders(body, folders, read_only_folders, project, validate)
     if runs_once and not plan:
         _run_once(agents, name, body)
         return
-    with job_body.naming_options():
-        answer = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
-    output.print_warnings(answer)
+    with job_body.errors_with_option_names():
+        response = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
+    output.print_warnings(response)
     if plan:
-        output.print_json(answer) if as_json else print(plan_text(answer))
+        output.print_json(response) if as_json else print(plan_text(response))
         return
-    wait = partial(_wait_and_tell, agents, answer["name"], owner, answer, as_json=as_json)
-    if LATER not in context.meta:
+    wait = partial(_wait_and_report, agents, response["name"], owner, response, as_json=as_json)
+    if DEFERRED_WAITS not in context.meta:
         wait(detach=detach)
     elif context.meta[AWAITED] == HEALTHY or detach:
         wait(detach=context.meta[AWAITED] != HEALTHY)
     elif context.meta[AWAITED]:
-        _begin_for_others(agents, owner, answer, context.meta[LATER])
+        _wait_until_started(agents, owner, response, context.meta[DEFERRED_WAITS])
     else:
-        context.meta[LATER].append(partial(wait, detach=False))
+        context.meta[DEFERRED_WAITS].append(partial(wait, detach=False))
 
 
-def _begin_for_others(
-    agents: Agents, owner: str | None, status: dict[str, Any], later: list[Callable[[], None]]
+def _wait_until_started(
+    agents: Agents, owner: str | None, status: dict[str, Any], deferred_waits: list[Callable[[], None]]
 ) -> None:
     """Wait for a service that others only need started. If it runs and is unhealthy, they may be what it lacks."""
-    name, wanted = status["name"], status["version"]
+    name, target_version = status["name"], status["version"]
     status = _follow(agents, name, owner, status)
-    if status["version"] == wanted and _unhealthy(status):
-        later.append(lambda: _wait_and_tell(agents, name, owner, agents.get(_path(name), owner=owner).json()))
+    if status["version"] == target_version and _unhealthy_reason(status):
+        deferred_waits.append(
+            lambda: _wait_and_report(agents, name, owner, agents.get(_path(name), owner=owner).json())
+        )
     else:
-        _tell(status, wanted)
+        _report_result(status, target_version)
 
 
 def _run_once(agents: Agents, name: str, body: dict[str, Any]) -> None:
     """Run what other services of a Compose file wait for as a job, to its end: it is no service that runs on."""
     body = {key: value for key, value in body.items() if key not in ("replicas", "at_once")}
     body.get("networking", {}).pop("publish", None)
-    with job_body.naming_options():
-        taken = agents.post("/v1/jobs", body).json()
-    print(f"fofoca: {name}: running once as job {taken['id']}", file=sys.stderr, flush=True)
-    ended = wait_for(agents, taken["id"], None, known=True)
-    if ended is None or ended["state"] != "succeeded":
-        why = ending(ended) if ended else "it has not finished"
+    with job_body.errors_with_option_names():
+        accepted = agents.post("/v1/jobs", body).json()
+    print(f"fofoca: {name}: running once as job {accepted['id']}", file=sys.stderr, flush=True)
+    finished_job = wait_for(agents, accepted["id"], None, known=True)
+    if finished_job is None or finished_job["state"] != "succeeded":
+        reason = describe_outcome(finished_job) if finished_job else "it has not finished"
         raise CommandError(
-            f"{name} must succeed before the services that depend on it can start: {why}. "
-            f"See `fofoca logs {taken['id']}`.",
+            f"{name} must succeed before the services that depend on it can start: {reason}. "
+            f"See `fofoca logs {accepted['id']}`.",
             TASK_FAILED,
         )
-    print(f"{name}: succeeded as job {taken['id']}")
+    print(f"{name}: succeeded as job {accepted['id']}")
 
 
 @service.command("ls", short_help="List services.")
 @click.option("--owner", metavar="USER", help="List only this user's services.")
-@output.told(lambda services: _print_services(services))
-@connect.asks_node
+@output.json_option(lambda services: _print_services(services))
+@connect.connection_options
 def list_services(owner: str | None) -> Any:
     """List your services; operators see everybody's."""
     return connect.agents().get("/v1/services", owner=owner).json()
@@ -296,20 +298,20 @@ def _print_services(services: list[dict[str, Any]]) -> None:
         "READY": lambda each: f"{each['ready']}/{each['replicas']}",
         "IMAGE": "image",
         "PUBLISHED": lambda each: " ".join(each["publish"]),
-        "": lambda each: _trouble(agents, each) if len(services) <= EXPLAINED_MAX else "",
+        "": lambda each: _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else "",
     }
     output.table(**columns)(services)
 
 
-def _trouble(agents: Agents, service: dict[str, Any]) -> str:
+def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
     """Say what is wrong with a service, also where all its instances run just now: its keeper knows."""
     with contextlib.suppress(ApiProblem, AgentUnreachable):
         service = agents.get(_path(service["name"]), owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
-    return next(filter(None, (_given_up(service), *reasons)), "")
+    return next(filter(None, (_describe_failed_deployment(service), *reasons)), "")
 
 
-def _given_up(service: dict[str, Any]) -> str:
+def _describe_failed_deployment(service: dict[str, Any]) -> str:
     version = service["failed_version"]
     return f"deployment of version {version} failed: {service['failed_reason']}" if version else ""
 
@@ -317,8 +319,8 @@ def _given_up(service: dict[str, Any]) -> str:
 @service.command("show", short_help="Show a service and its instances.")
 @name_argument
 @owner_option
-@output.told(lambda status: _print_service(status))
-@connect.asks_node
+@output.json_option(lambda status: _print_service(status))
+@connect.connection_options
 def show(name: str, owner: str | None) -> Any:
     """Show a service: how it is, what is done for it, and where its instances are."""
     return connect.agents().get(_path(name), owner=owner).json()
@@ -339,8 +341,8 @@ def _print_service(status: dict[str, Any]) -> None:
     print(printable(_summary(status)))
     if status.get("address"):  # a node of an earlier version doesn't tell
         print(f"address: {status['address']} (reachable only from the cluster's containers and nodes)")
-    if given_up := _given_up(status):
-        print(printable(given_up))
+    if failure := _describe_failed_deployment(status):
+        print(printable(failure))
     _print_instances(status["instances"])
     output.print_warnings(status)
 
@@ -351,12 +353,12 @@ def _print_service(status: dict[str, Any]) -> None:
 @detach_option
 @json_option
 @owner_option
-@connect.asks_node
+@connect.connection_options
 def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have so many instances of a service; those that are there and stay are not touched."""
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}, owner=owner).json()
-    _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
+    _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
 @service.command("restart", short_help="Restart all instances with a rolling update.")
@@ -364,13 +366,13 @@ def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | No
 @detach_option
 @json_option
 @owner_option
-@connect.asks_node
+@connect.connection_options
 def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have new instances of what a service runs, as carefully as of a new version: after a change of files in a volume,
     or where a program has got into a bad way."""
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/restart", {}, owner=owner).json()
-    _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
+    _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
 @service.command("rollback", short_help="Roll back to the previous version.")
@@ -381,18 +383,18 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
 @detach_option
 @json_option
 @owner_option
-@connect.asks_node
+@connect.connection_options
 def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have a service run the version before the present one again, as carefully as any new version."""
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/rollback", {"version": version or 0}, owner=owner).json()
-    _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
+    _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
 @service.command("rm", short_help="Stop and remove services.")
 @click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
 @owner_option
-@connect.asks_node
+@connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None) -> None:
     """End all instances of services, and forget the services. An unknown name does not stop the rest."""
     agents = connect.agents()
@@ -413,68 +415,74 @@ def plan_text(plan: dict[str, Any]) -> str:
     return "\n".join(map(printable, lines)) or "No changes."
 
 
-def _wait_and_tell(
+def _wait_and_report(
     agents: Agents, name: str, owner: str | None, status: dict[str, Any], *, detach: bool = False, as_json: bool = False
 ) -> None:
     if detach:
         output.print_json(status) if as_json else print(printable(_summary(status)))
     else:
-        _tell(_follow(agents, name, owner, status), status["version"], as_json=as_json)
+        _report_result(_follow(agents, name, owner, status), status["version"], as_json=as_json)
 
 
-def _tell(status: dict[str, Any], wanted: int, *, as_json: bool = False) -> None:
+def _report_result(status: dict[str, Any], target_version: int, *, as_json: bool = False) -> None:
     output.print_json(status) if as_json else print(printable(_summary(status)))
-    if status["version"] != wanted:
-        raise CommandError(_why_not(status, wanted), TASK_FAILED)
-    if why := _unhealthy(status):
-        raise CommandError(f"{status['name']} is unhealthy but still running: {why}", TASK_FAILED)
+    if status["version"] != target_version:
+        raise CommandError(_deployment_error(status, target_version), TASK_FAILED)
+    if reason := _unhealthy_reason(status):
+        raise CommandError(f"{status['name']} is unhealthy but still running: {reason}", TASK_FAILED)
 
 
-def _unhealthy(status: dict[str, Any]) -> str:
+def _unhealthy_reason(status: dict[str, Any]) -> str:
     """Return why an instance of the present version has failed a check that only reports; earlier nodes don't tell."""
-    unwell = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
-    return next((printable(each["reason"]) or "its health checks failed" for each in unwell), "")
+    unhealthy = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
+    return next((printable(each["reason"]) or "its health checks failed" for each in unhealthy), "")
 
 
 def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]) -> dict[str, Any]:
     """Print a service's progress until it is healthy, also if that is with another version; return its last state."""
-    wanted, said, answered_at, back_s = status["version"], "", time.monotonic(), None
-    while not _is_settled(status, wanted):
-        if status["doing"] and status["doing"] != said:
-            said = status["doing"]
-            print(f"fofoca: {name}: {printable(said)}", file=sys.stderr, flush=True)
-        if status["version"] != wanted:
-            back_s = back_s or time.monotonic()
-            if time.monotonic() - back_s > BACK_S_MAX:
+    target_version, last_printed, last_response_at, rollback_started_s = status["version"], "", time.monotonic(), None
+    while not _is_settled(status, target_version):
+        if status["doing"] and status["doing"] != last_printed:
+            last_printed = status["doing"]
+            print(f"fofoca: {name}: {printable(last_printed)}", file=sys.stderr, flush=True)
+        if status["version"] != target_version:
+            rollback_started_s = rollback_started_s or time.monotonic()
+            if time.monotonic() - rollback_started_s > ROLLBACK_S_MAX:
                 break
         try:
             timeout_s = POLL_S + READ_MARGIN_S
             query = {"wait_s": POLL_S, "revision": status["revision"], "owner": owner}
             status = agents.get(_path(name), read_timeout_s=timeout_s, **query).json()
-            answered_at = time.monotonic()
+            last_response_at = time.monotonic()
         except (AgentUnreachable, ApiProblem) as error:
-            if not may_pass(error, answered_at):
+            if not is_retryable(error, last_response_at):
                 raise
             time.sleep(RETRY_S)
     return status
 
 
-def _is_settled(status: dict[str, Any], wanted: int) -> bool:
+def _is_settled(status: dict[str, Any], target_version: int) -> bool:
     """Whether there is nothing to wait for: it is healthy or unhealthy, has failed, or has a newer version."""
-    return status["state"] in ("healthy", "failed") or status["version"] > wanted or bool(_unhealthy(status))
+    return (
+        status["state"] in ("healthy", "failed")
+        or status["version"] > target_version
+        or bool(_unhealthy_reason(status))
+    )
 
 
-def _why_not(status: dict[str, Any], wanted: int) -> str:
-    if status["failed_version"] == wanted:
+def _deployment_error(status: dict[str, Any], target_version: int) -> str:
+    if status["failed_version"] == target_version:
         reason = status["failed_reason"]
         if " volume " in reason:
             reason += " (operators define volumes: see files.volumes in docs/operations.md)"
-        back = (
+        rollback_note = (
             f"Version {status['version']} is still running."
             if status["version"]
             else "There is no previous version to roll back to."
         )
-        return f"Deployment of version {wanted} of {status['name']} failed: {reason.rstrip('.')}. {back}"
+        return (
+            f"Deployment of version {target_version} of {status['name']} failed: {reason.rstrip('.')}. {rollback_note}"
+        )
     return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
 
@@ -484,9 +492,9 @@ def _state(status: dict[str, Any]) -> str:
 
 
 def _summary(status: dict[str, Any]) -> str:
-    doing = f": {status['doing']}" if status["doing"] else ""
+    activity = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
-    return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{doing}"
+    return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{activity}"
 
 
 def _path(name: str) -> str:

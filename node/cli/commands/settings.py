@@ -13,7 +13,7 @@ import click
 
 from node.base.client.api_client import Agents
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.base.notation.timestamps import read_moment
+from node.base.notation.timestamps import parse_timestamp
 from node.base.notation.toml_files import read_stream
 from node.cli import connect, output
 from node.cli.exit_codes import CommandError
@@ -35,7 +35,7 @@ FIELDS = {
 }
 """Amounts: their names here, where they are typed with a unit, and in the API, where the name has the unit."""
 NAMES = {field: name for name, field in FIELDS.items()}
-CPU_MILLI_DOUBTED = 100
+SUSPICIOUS_CPU_MILLI = 100
 """A smaller number of thousandths was probably meant as a number of cores."""
 
 
@@ -57,38 +57,40 @@ def settings() -> None:
 
 
 @settings.command("show", short_help="Show all settings.")
-@output.told(output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: _all_shown(each)))
-@connect.asks_node
+@output.json_option(
+    output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: _format_fields(each))
+)
+@connect.connection_options
 def show_settings() -> Any:
     """Show all settings of the cluster."""
     return connect.agents().get("/v1/settings").json()
 
 
-def _all_shown(setting: dict[str, Any]) -> str:
-    return " ".join(_shown(*each) for each in _fields_of(setting).items() if _says_something(*each))
+def _format_fields(setting: dict[str, Any]) -> str:
+    return " ".join(_format_field(*each) for each in _fields_of(setting).items() if _has_effect(*each))
 
 
 @settings.command("set", short_help="Create a setting or change its fields.")
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @click.argument("fields", nargs=-1, metavar="FIELD=VALUE...")
 @click.option("--replace", is_flag=True, help="Replace the whole setting. Omitted fields are reset to their defaults.")
-@connect.asks_node
+@connect.connection_options
 def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     """Set the named fields, and leave the others as they are. FIELD= gives one its default.
 
     Amounts as elsewhere: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
-    path, given = f"/v1/settings/{_path(name)}", dict(_field(each) for each in fields)
+    path, values = f"/v1/settings/{_path(name)}", dict(_parse_field(each) for each in fields)
     agents = connect.agents()
     if not replace:
-        there = {f"{each['kind']}/{each['name']}": each for each in agents.get("/v1/settings").json()}
-        given = {**_fields_of(there.get(name, {})), **given}
-    agents.put(path, {field: value for field, value in given.items() if value is not None})
+        existing = {f"{each['kind']}/{each['name']}": each for each in agents.get("/v1/settings").json()}
+        values = {**_fields_of(existing.get(name, {})), **values}
+    agents.put(path, {field: value for field, value in values.items() if value is not None})
 
 
 @settings.command("load", short_help="Apply the settings in a JSON file.")
 @click.argument("file", type=click.File("rb"), metavar="FILE.json")
-@connect.asks_node
+@connect.connection_options
 def load_settings(file: Any) -> None:
     """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. Other settings stay as they
     are."""
@@ -107,7 +109,7 @@ def load_settings(file: Any) -> None:
 
 @settings.command("remove", short_help="Remove a setting.")
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
-@connect.asks_node
+@connect.connection_options
 def remove_setting(name: str) -> None:
     """Remove one setting. Jobs that were taken under it don't change."""
     connect.agents().delete(f"/v1/settings/{_path(name)}")
@@ -124,7 +126,7 @@ def remove_setting(name: str) -> None:
     "--start", default="now+0s", metavar="WHEN", help="Start time: now+1h, 16:30 or 2027-01-31T16:30. [default: now]"
 )
 @click.option("--for", "duration", required=True, metavar="TIME", help="Duration, such as 90m or 2h.")
-@connect.asks_node
+@connect.connection_options
 def reserve(
     name: str,
     nodes: str,
@@ -138,7 +140,7 @@ def reserve(
     Batch jobs that would still run when it begins, by their --time or by the nodes' `estimate_s`, don't start there.
     Services run there until it begins, and then elsewhere, if there is a place. Nothing is stopped without another.
     """
-    start_unix_s = read_moment(start, "begin", time.time())
+    start_unix_s = parse_timestamp(start, "begin", time.time())
     body: dict[str, Any] = {
         "nodes": [each for part in nodes.split(",") if (each := part.strip())],
         "users": list(users),
@@ -151,16 +153,16 @@ def reserve(
     begins, ends = format_time(start_unix_s), format_time(body["end_unix_s"])
     print(f"{name}: {', '.join(body['nodes'])} reserved for {', '.join((*users, *accounts))} from {begins} to {ends}")
     if start_unix_s <= time.time():
-        _tell_what_runs(agents, body["nodes"])
+        _warn_about_running_tasks(agents, body["nodes"])
 
 
-def _tell_what_runs(agents: Agents, nodes: list[str]) -> None:
+def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
     """Warn that tasks on reserved nodes are not ended when the reservation begins."""
-    then = "Services will move, but batch tasks can run to completion. Use `fofoca drain` to set a deadline."
+    advice = "Services will move, but batch tasks can run to completion. Use `fofoca drain` to set a deadline."
     for node in agents.get("/v1/nodes").json():
         if node["name"] in nodes and (count := node["containers"]):
             run = f"{count} task{'s are' if count != 1 else ' is'} running on {node['name']}"
-            print(f"fofoca: {run}. {then}", file=sys.stderr)
+            print(f"fofoca: {run}. {advice}", file=sys.stderr)
 
 
 def _path(name: str) -> str:
@@ -173,7 +175,7 @@ def _fields_of(setting: dict[str, Any]) -> dict[str, Any]:
     return {field: value for field, value in setting.items() if field not in ("kind", "name")}
 
 
-def _field(text: str) -> tuple[str, Any]:
+def _parse_field(text: str) -> tuple[str, Any]:
     """Parse one FIELD=VALUE, for the field's name in the API; None stands for its default."""
     name, equals, value = text.partition("=")
     if not equals:
@@ -184,14 +186,14 @@ def _field(text: str) -> tuple[str, Any]:
     if field in LISTS:
         return field, [part for each in value.split(LISTS[field]) if (part := each.strip())]
     if field in NAMES:
-        return field, _amount(name, field, value)
+        return field, _parse_amount(name, field, value)
     try:
         return field, parse_json(value)
     except ValueError:
         return field, value
 
 
-def _amount(name: str, field: str, value: str) -> float:
+def _parse_amount(name: str, field: str, value: str) -> float:
     """Parse an amount. In `cpu_milli_max` a whole number means thousandths, as the field's name says."""
     if value == "0":
         return 0
@@ -201,18 +203,18 @@ def _amount(name: str, field: str, value: str) -> float:
         return parse_duration(value, name)
     if name != field or not (value.isascii() and value.isdigit()):
         return parse_cpu(value, name)
-    if int(value) < CPU_MILLI_DOUBTED:
+    if int(value) < SUSPICIOUS_CPU_MILLI:
         cores = f"{int(value) / 1000:g} cores"
         print(f"fofoca: {name}={value} means {cores}. For {value} cores, use cpu_max={value}.", file=sys.stderr)
     return int(value)
 
 
-def _says_something(field: str, value: Any) -> bool:
+def _has_effect(field: str, value: Any) -> bool:
     """Whether a field limits or changes anything; a limit of 0 does not."""
     return value not in ("", [], None) and not (value == 0 and field.endswith("_max") and field != "times_max")
 
 
-def _shown(field: str, value: Any) -> str:
+def _format_field(field: str, value: Any) -> str:
     """Format one field as `settings set` takes it."""
     if isinstance(value, list):
         text = LISTS.get(field, ",").join(map(str, value))

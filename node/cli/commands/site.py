@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from node.base.client.api_client import Agents
 
 KEY = "KEY"
-RESTART_S, LOOK_S = 180.0, 0.5
-STAYS = "it stays what it was"
+RESTART_S, POLL_INTERVAL_S = 180.0, 0.5
+UNCHANGED_PREFIX = "it stays what it was"
 
 
 @click.group()
@@ -32,15 +32,15 @@ def site() -> None:
 @site.command("ls", short_help="List sites.")
 @click.option("--owner", metavar="NAME", help="List only this user's sites.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def list_sites(owner: str | None, as_json: bool) -> None:
     """List your sites; operators see everybody's."""
-    answer = connect.agents().get("/v1/sites", owner=owner)
+    response = connect.agents().get("/v1/sites", owner=owner)
     if as_json:
-        output.print_json(answer.json())
+        output.print_json(response.json())
     else:
-        _print_sites(answer.json())
-    if missing := answer.missing:
+        _print_sites(response.json())
+    if missing := response.missing:
         raise CommandError(
             f"No response from {missing.replace(',', ', ')}. Sites controlled there are not listed.", TASK_FAILED
         )
@@ -48,8 +48,8 @@ def list_sites(owner: str | None, as_json: bool) -> None:
 
 @site.command("show", short_help="Show a site.")
 @click.argument("key", type=SITE, metavar=KEY)
-@output.told(lambda status: _print_site(status))
-@connect.asks_node
+@output.json_option(lambda status: _print_site(status))
+@connect.connection_options
 def show_site(key: str) -> Any:
     """Show a site: where it answers, or why it does not."""
     return connect.agents().get(_path(key)).json()
@@ -66,21 +66,21 @@ def _print_site(status: dict[str, Any]) -> None:
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @click.option("--wait", "wait_s", type=click.FloatRange(0, 60), default=30.0, show_default=True, metavar="SECONDS",
               help="How long to wait for each site to respond.")  # fmt: skip
-@connect.asks_node
+@connect.connection_options
 def wake(keys: tuple[str, ...], wait_s: float) -> None:
     """Start or thaw sites, and print where each answers."""
     agents = connect.agents()
     for key in keys:
         status = agents.post(f"{_path(key)}/wake", {}, wait_s=f"{wait_s:g}").json()
         if status["phase"] != "awake":
-            why = f": {status['reason']}" if status["reason"] else ""
-            raise CommandError(f"Site {key} is {status['phase']}{why.rstrip('.')}.", TASK_FAILED)
+            reason = f": {status['reason']}" if status["reason"] else ""
+            raise CommandError(f"Site {key} is {status['phase']}{reason.rstrip('.')}.", TASK_FAILED)
         print(f"{status['address']}:{status['port']}")
 
 
 @site.command("sleep", short_help="Stop the containers of sites.")
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
-@connect.asks_node
+@connect.connection_options
 def sleep(keys: tuple[str, ...]) -> None:
     """End the containers of sites now; the next request starts them again."""
     agents = connect.agents()
@@ -95,7 +95,7 @@ def sleep(keys: tuple[str, ...]) -> None:
 @click.option(
     "--at-once", default=2, show_default=True, type=click.IntRange(1, 100), help="Number of sites to restart at a time."
 )
-@connect.asks_node
+@connect.connection_options
 def restart(keys: tuple[str, ...], application: str | None, owner: str | None, at_once: int) -> None:
     """Replace the containers of sites, so that they run their images as these are now: after a security update, say.
 
@@ -110,38 +110,38 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
         raise CommandError(f"Site {unknown[0]} not found. Run `fofoca site ls` to list the sites.")
     chosen = [each for each in sites if each["key"] in keys or each["application"].partition(";")[0] == application]
     for start in range(0, len(chosen), at_once):
-        some = chosen[start : start + at_once]
-        for each in some:
+        batch = chosen[start : start + at_once]
+        for each in batch:
             agents.post(f"{_path(each['key'])}/restart", {})
-        for each in some:
-            if why := _not_restarted(agents, each):
-                left = len(chosen) - start - at_once
+        for each in batch:
+            if reason := _wait_for_restart(agents, each):
+                remaining = len(chosen) - start - at_once
                 raise CommandError(
-                    f"Cannot restart site {each['key']}: {why.rstrip('.')}. "
-                    f"{max(0, left)} more sites were not restarted.",
+                    f"Cannot restart site {each['key']}: {reason.rstrip('.')}. "
+                    f"{max(0, remaining)} more sites were not restarted.",
                     TASK_FAILED,
                 )
             print(each["key"])
 
 
-def _not_restarted(agents: Agents, before: dict[str, Any]) -> str:
+def _wait_for_restart(agents: Agents, before: dict[str, Any]) -> str:
     """Wait until another container serves a site, or none; return why that does not happen."""
     deadline_s = time.monotonic() + RESTART_S
     while before["job"] is not None:
         if time.monotonic() > deadline_s:
             return f"no new container started within {RESTART_S:.0f} s"
-        now = agents.get(_path(before["key"])).json()
-        if now["job"] != before["job"]:
+        current = agents.get(_path(before["key"])).json()
+        if current["job"] != before["job"]:
             return ""
-        if now["reason"].startswith(STAYS):
-            return str(now["reason"])
-        time.sleep(LOOK_S)
+        if current["reason"].startswith(UNCHANGED_PREFIX):
+            return str(current["reason"])
+        time.sleep(POLL_INTERVAL_S)
     return ""
 
 
 @site.command("rm", short_help="Remove sites.")
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
-@connect.asks_node
+@connect.connection_options
 def remove(keys: tuple[str, ...]) -> None:
     """End the containers of sites and forget them; a front end that asks for one makes it anew."""
     agents = connect.agents()
@@ -154,8 +154,8 @@ def _path(key: str) -> str:
 
 
 def _application(site: dict[str, Any]) -> str:
-    following = site.get("next_application")
-    return f"{site['application']} (next: {following})" if following else str(site["application"])
+    next_application = site.get("next_application")
+    return f"{site['application']} (next: {next_application})" if next_application else str(site["application"])
 
 
 _print_sites = output.table(

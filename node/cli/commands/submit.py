@@ -24,7 +24,7 @@ from node.cli.options import job
     help="Action to take if a run is due while the previous run is still active.",
 )
 @click.option("--missed", type=click.Choice(["last", "none"]), help="Which missed runs to start after an outage.")
-@connect.asks_node
+@connect.connection_options
 def submit(
     command: tuple[str, ...],
     as_json: bool,
@@ -49,16 +49,16 @@ def submit(
     if every is not None:
         from node.cli.commands.schedule import create, summary
 
-        told = create(command, given, times, test=test_only)
-        output.print_json(told) if as_json else print(summary(told))
+        schedule_status = create(command, given, times, test=test_only)
+        output.print_json(schedule_status) if as_json else print(summary(schedule_status))
         return
-    if beside := next((name for name, value in times.items() if value is not None), None):
-        raise click.UsageError(f"--{beside} requires --every.")
+    if schedule_option := next((name for name, value in times.items() if value is not None), None):
+        raise click.UsageError(f"--{schedule_option} requires --every.")
     if test_only:
-        forecast = job_body.ask(command, given, test_only=1)
+        forecast = job_body.submit_job(command, given, test_only=1)
         output.print_json(forecast) if as_json else print(forecast_text(forecast))
         return
-    accepted = job_body.ask(command, given)
+    accepted = job_body.submit_job(command, given)
     output.print_warnings(accepted)
     if as_json:
         output.print_json(accepted)

@@ -21,8 +21,8 @@ from scheduler.model.ranges import size
     "--at-once", type=click.IntRange(0), help="Maximum number of array tasks that run at a time. 0 means no limit."
 )
 @click.option("--no-health", is_flag=True, help="Remove the health check.")
-@output.told(lambda answer: _print_changed(answer))
-@connect.asks_node
+@output.json_option(lambda response: _print_changed(response))
+@connect.connection_options
 def update(job: JobTasks, **options: Any) -> Any:
     """Change limits of a live job without disturbing it: of all its tasks and of those to come, or of some that run.
 
@@ -37,20 +37,20 @@ def update(job: JobTasks, **options: Any) -> Any:
     fofoca update 12001 --time 2h
     """
     body = body_of(options)
-    job_body.refuse_empty(click.get_current_context(), options)
+    job_body.reject_empty_values(click.get_current_context(), options)
     if not body:
         raise click.UsageError(
             "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
         )
-    alone = job.tasks[0][0] if size(job.tasks) == 1 else None  # as agents of the first release know it
-    path = job.path if alone is None else f"/v1/jobs/{job.id}"
-    with job_body.naming_options():
-        return connect.agents().patch(path, body, task=alone).json()
+    single_task = job.tasks[0][0] if size(job.tasks) == 1 else None  # as agents of the first release know it
+    path = job.path if single_task is None else f"/v1/jobs/{job.id}"
+    with job_body.errors_with_option_names():
+        return connect.agents().patch(path, body, task=single_task).json()
 
 
-def _print_changed(answer: dict[str, Any]) -> None:
-    count = answer["tasks"]
-    print(f"{answer['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
+def _print_changed(response: dict[str, Any]) -> None:
+    count = response["tasks"]
+    print(f"{response['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
 
 
 def body_of(options: dict[str, Any]) -> dict[str, Any]:

@@ -49,8 +49,8 @@ def _path(name: str) -> str:
 
 @user.command("show", short_help="Show a user's state and workloads.")
 @click.argument("name")
-@output.told(_print_user)
-@connect.asks_node
+@output.json_option(_print_user)
+@connect.connection_options
 def show(name: str) -> Any:
     """Show whether a user is suspended, and list the user's schedules, services, sites and unfinished jobs."""
     answer = connect.agents().get(_path(name))
@@ -60,8 +60,8 @@ def show(name: str) -> Any:
 
 
 @user.command("suspended", short_help="List the suspended users.")
-@output.told(output.table(USER="name", BY="suspended_by", SINCE=_since))
-@connect.asks_node
+@output.json_option(output.table(USER="name", BY="suspended_by", SINCE=_since))
+@connect.connection_options
 def list_suspended() -> Any:
     """List the suspended users."""
     return connect.agents().get("/v1/suspensions").json()
@@ -70,7 +70,7 @@ def list_suspended() -> Any:
 @user.command("suspend", short_help="Lock a user out and stop their workloads.")
 @click.argument("name")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def suspend(name: str, as_json: bool) -> None:
     """Refuse a user's requests, pause their schedules, stop their services and sites, and hold their waiting jobs.
 
@@ -83,7 +83,7 @@ def suspend(name: str, as_json: bool) -> None:
 @user.command("resume", short_help="End a user's suspension.")
 @click.argument("name")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def resume(name: str, as_json: bool) -> None:
     """Accept a suspended user's requests again, and let their schedules, services, sites and jobs continue."""
     _change(name, "resume", as_json=as_json)

@@ -21,9 +21,9 @@ from node.cli import connect, output
 from node.cli.commands.cp import cp, put
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import CommandError
-from node.cli.interactive import wait_until_it_runs
+from node.cli.interactive import wait_until_running
 
-PLACE = "/volume"
+MOUNT_POINT = "/volume"
 RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 
 
@@ -40,8 +40,8 @@ def _note(listed: dict[str, Any]) -> str:
 
 @volume.command("ls", short_help="List your volumes.")
 @click.option("--owner", metavar="NAME", help="List only this user's volumes.")
-@connect.asks_node
-@output.told(output.table(
+@connect.connection_options
+@output.json_option(output.table(
     VOLUME="name", OWNER="owner", NODE="node",
     SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
     USED_BY=lambda each: " ".join(each["used_by"]),
@@ -56,7 +56,7 @@ def list_volumes(owner: str | None) -> Any:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.option("--owner", metavar="NAME", help="Owner of the volumes (operators only).")
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
-@connect.asks_node
+@connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
     """Delete volumes with all that is in them. Nothing else ever does."""
     for name in names:
@@ -76,13 +76,13 @@ IMAGE = click.option(
 @volume.command("export", short_help="Export a volume as a tar archive.")
 @click.argument("name")
 @IMAGE
-@connect.asks_node
+@connect.connection_options
 def export(name: str, image: str) -> None:
     """Write all that is in a volume to standard output, as a tar: `fofoca volume export data > data.tar`."""
     if name not in volume_nodes():
         raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
-    with _opened(name, image) as job:
-        _copy(f"{job}:{PLACE}/.", "-")
+    with _mounted(name, image) as job:
+        _copy(f"{job}:{MOUNT_POINT}/.", "-")
 
 
 @volume.command("import", short_help="Import a tar archive into a volume.")
@@ -91,7 +91,7 @@ def export(name: str, image: str) -> None:
 @click.option(
     "--overwrite", is_flag=True, help="Import into a volume that has files, and replace those of the same name."
 )
-@connect.asks_node
+@connect.connection_options
 def import_(name: str, image: str, overwrite: bool) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
@@ -99,13 +99,13 @@ def import_(name: str, image: str, overwrite: bool) -> None:
     it again.
     """
     is_new = name not in volume_nodes()
-    with _removed_on_failure(name, is_new=is_new), _opened(name, image) as job:
+    with _removed_on_failure(name, is_new=is_new), _mounted(name, image) as job:
         if not is_new and not overwrite and not _is_empty(job):
             raise CommandError(
                 f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of the "
                 "same name, or import into a new volume."
             )
-        _copy("-", f"{job}:{PLACE}")
+        _copy("-", f"{job}:{MOUNT_POINT}")
 
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
@@ -123,7 +123,7 @@ def _copy(source: str, target: str) -> None:
 def _is_empty(job: int) -> bool:
     """Return whether the volume that a job has opened is empty. This reads only the start of its archive."""
     archive = b""
-    with closing(ExecSession(connect.agents(), job, {"copy": "get", "path": f"{PLACE}/.", "task": 0})) as session:
+    with closing(ExecSession(connect.agents(), job, {"copy": "get", "path": f"{MOUNT_POINT}/.", "task": 0})) as session:
         session.end_input()
         for out, _, code in session.output():
             archive += out
@@ -133,15 +133,19 @@ def _is_empty(job: int) -> bool:
         return len(tar.getmembers()) == 1
 
 
-def fill(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
+def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
     """Copy a local file, or the contents of a local folder, into a volume on `node`. An empty `node` allows any."""
     print(f"fofoca: {source} is copied into the volume {name}", file=sys.stderr)
     agents = connect.agents()
     if any(each["name"] == "busybox" for each in agents.get("/v1/images").json()):
         image = "busybox"  # some application images do not have `sleep`
-    inside = "." if source.is_dir() else source.name
-    with _removed_on_failure(name, is_new=is_new), _opened(name, image, node) as job:
-        put(ExecSession(agents, job, {"copy": "put", "path": PLACE, "task": 0}), os.path.realpath(source), inside)
+    archive_name = "." if source.is_dir() else source.name
+    with _removed_on_failure(name, is_new=is_new), _mounted(name, image, node) as job:
+        put(
+            ExecSession(agents, job, {"copy": "put", "path": MOUNT_POINT, "task": 0}),
+            os.path.realpath(source),
+            archive_name,
+        )
 
 
 @contextmanager
@@ -176,15 +180,15 @@ def _remove_partial(name: str) -> None:
 
 
 @contextmanager
-def _opened(name: str, image: str, node: str = "") -> Iterator[int]:
+def _mounted(name: str, image: str, node: str = "") -> Iterator[int]:
     """Run a job that mounts a volume, and cancel it afterwards."""
     agents = connect.agents()
-    work = {"argv": ["sleep", "86400"], "image": image, "name": f"volume-{name[:40]}",
+    body = {"argv": ["sleep", "86400"], "image": image, "name": f"volume-{name[:40]}",
             "constraints": [f"node={node}"] if node else [],
-            "files": {"volumes": [{"name": "own", "folder": name, "target": PLACE}]}}  # fmt: skip
-    job = agents.post("/v1/jobs", work).json()["id"]
+            "files": {"volumes": [{"name": "own", "folder": name, "target": MOUNT_POINT}]}}  # fmt: skip
+    job = agents.post("/v1/jobs", body).json()["id"]
     try:
-        wait_until_it_runs(agents, job)
+        wait_until_running(agents, job)
         yield job
     finally:
         agents.delete(f"/v1/jobs/{job}")

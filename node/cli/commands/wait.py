@@ -17,7 +17,7 @@ from node.cli.arguments import JOB_ID
 from node.cli.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
 
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
-ASK_S = 30.0  # how long one request may wait at the node
+LONG_POLL_S = 30.0  # how long one request may wait at the node
 READ_MARGIN_S = 10.0
 RETRY_S = 0.3
 UNREACHABLE_S_MAX = 120.0  # without a time-out, how long an unreachable home is waited for
@@ -29,27 +29,27 @@ UNAVAILABLE = 503
 @click.argument("ids", nargs=-1, required=True, type=JOB_ID, metavar="ID...")
 @click.option("--timeout", metavar="TIME", help="Exit with code 124 after this time, such as 60s or 5m.")
 @click.option("--json", "as_json", is_flag=True, help="Print the jobs as JSON when all have finished.")
-@connect.asks_node
+@connect.connection_options
 def wait(ids: tuple[int, ...], timeout: str | None, as_json: bool) -> None:
     """Wait until jobs have ended. The exit code is 0 if every task succeeded, 1 if one did not, 124 on time-out."""
     deadline = time.monotonic() + parse_duration(timeout, "timeout") if timeout else None
     agents = connect.agents()
-    _check(agents, ids)
+    _check_ids(agents, ids)
     ended = []
     for job_id in ids:
         job = wait_for(agents, job_id, deadline)
         if job is None:
-            raise CommandError(_why_not(agents, job_id, str(timeout)), TIMED_OUT)
+            raise CommandError(_timeout_message(agents, job_id, str(timeout)), TIMED_OUT)
         ended.append(job)
         if job["state"] != "succeeded":
-            print(f"fofoca: {ending(job)}", file=sys.stderr)
+            print(f"fofoca: {describe_outcome(job)}", file=sys.stderr)
     if as_json:
         output.print_json(ended)
     if any(job["state"] != "succeeded" for job in ended):
         raise click.exceptions.Exit(TASK_FAILED)
 
 
-def _why_not(agents: Agents, job_id: int, timeout: str) -> str:
+def _timeout_message(agents: Agents, job_id: int, timeout: str) -> str:
     """Return what is known of a job that did not end in time: only its home can tell whether it has ended."""
     try:
         agents.get(f"/v1/jobs/{job_id}", count=0)
@@ -58,7 +58,7 @@ def _why_not(agents: Agents, job_id: int, timeout: str) -> str:
     return f"Job {job_id} did not finish within {timeout}."
 
 
-def _check(agents: Agents, ids: tuple[int, ...]) -> None:
+def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
     """Check all ids before waiting for any: a wrong one should not be reported hours later."""
     for job_id in ids if len(ids) > 1 else ():
         try:
@@ -74,50 +74,50 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
     For a `known` job restarts of its home are waited out; else an agent must take the first request.
     """
     began_at = time.monotonic()
-    answered_at = began_at if known else None
+    last_response_at = began_at if known else None
     while True:
-        left = ASK_S if deadline is None else max(0.0, min(ASK_S, deadline - time.monotonic()))
-        if answered_at is None:
+        left = LONG_POLL_S if deadline is None else max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
+        if last_response_at is None:
             left = 0.0
         try:
-            answer = agents.get(f"/v1/jobs/{job_id}", read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
-            answered_at = time.monotonic()
-            job: dict[str, Any] = answer.json()
+            response = agents.get(f"/v1/jobs/{job_id}", read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
+            last_response_at = time.monotonic()
+            job: dict[str, Any] = response.json()
             if job["state"] in FINAL_STATES:
                 return job
         except (AgentUnreachable, ApiProblem) as error:
-            silent = isinstance(error, AgentUnreachable) and error.is_silent
-            if not may_pass(error, answered_at or (began_at if silent else None)):
+            no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
+            if not is_retryable(error, last_response_at or (began_at if no_response else None)):
                 raise
             time.sleep(RETRY_S)
         if deadline is not None and time.monotonic() >= deadline:
             return None
 
 
-def may_pass(error: AgentUnreachable | ApiProblem, answered_at: float | None) -> bool:
+def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float | None) -> bool:
     """Whether an error may be due to an agent's restart; `answered_at`: the last answer, None if there was none."""
     if isinstance(error, ApiProblem) and error.status != 503:
         return False
-    if answered_at is None:
+    if last_response_at is None:
         return isinstance(error, ApiProblem)
-    return time.monotonic() - answered_at < UNREACHABLE_S_MAX
+    return time.monotonic() - last_response_at < UNREACHABLE_S_MAX
 
 
-def ending(job: dict[str, Any]) -> str:
+def describe_outcome(job: dict[str, Any]) -> str:
     """Return a line such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`"""
-    wrong = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
-    parts = [_task(task) for task in wrong[:FAILED_TASKS_SHOWN]]
+    unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
+    parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
     if not parts and (last := job.get("last_failure")):  # of a task that is not on the first page
         parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
-    count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(wrong)
+    count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
     if count > len(parts):
         parts.append(f"and {count - len(parts)} more")
     return f"job {job['id']} ({job['name']}) {job['state']}" + (": " + "; ".join(parts) if parts else "")
 
 
-def _task(task: dict[str, Any]) -> str:
+def _describe_task(task: dict[str, Any]) -> str:
     where = f" on {task['node']}" if task.get("node") else ""
-    why = task.get("reason") or (
+    reason = task.get("reason") or (
         f"exit code {task['exit_code']}" if task.get("exit_code") is not None else task["state"]
     )
-    return f"task {task['index']}{where}: {printable(why)}"
+    return f"task {task['index']}{where}: {printable(reason)}"

@@ -20,15 +20,15 @@ from node.cli.compose.yaml_reader import Size, TaggedTable, parse_yaml, size_of
 from node.cli.exit_codes import CommandError
 from scheduler.text_encoding import BadText
 
-WHOLE = frozenset({"command", "entrypoint", "test"})
+REPLACED_LISTS = frozenset({"command", "entrypoint", "test"})
 """Of these lists a service has its own or the other's."""
-NAMED = frozenset({"annotations", "depends_on", "environment", "extra_hosts", "labels", "networks", "sysctls"})
+MAPPING_FIELDS = frozenset({"annotations", "depends_on", "environment", "extra_hosts", "labels", "networks", "sysctls"})
 """Tables that may be written as lists, of NAME=VALUE."""
 VARIABLES = "x-files-of-variables"
 """Where a file's own `.env` and those of the files that it includes are kept."""
-PARTS = ("configs", "secrets", "volumes", "networks")
+SECTIONS = ("configs", "secrets", "volumes", "networks")
 """What a file has beside services, each by its name."""
-TOP_LEVEL = ["services", *PARTS, "include", "name", "version"]
+TOP_LEVEL = ["services", *SECTIONS, "include", "name", "version"]
 FILES_MAX = 100
 """The most Compose files of one deploy, and the most `env_file` entries of one service."""
 CHAIN_MAX = 32
@@ -44,11 +44,11 @@ def read_documents(path: str, overrides: Sequence[str]) -> tuple[Any, Table]:
     reader = _Reader()
     document = reader.document(path)
     services = reader.services(path, document)
-    for there in overrides:
-        other = reader.document(there)
-        services = _joined("", services, reader.services(there, other, required=False))
+    for other_path in overrides:
+        other = reader.document(other_path)
+        services = _merge("", services, reader.services(other_path, other, required=False))
         first = {VARIABLES: [str(Path(path).with_name(".env"))], **document}
-        document = _joined("", first, other)
+        document = _merge("", first, other)
     if len(services) > SERVICES_MAX:
         raise CommandError(f"{path}: has {len(services):,} services, and the limit is {SERVICES_MAX:,}")
     return document, services
@@ -62,10 +62,10 @@ class _Reader:
         self._paths: set[str] = set()
         self._size = Size(0, 0)
 
-    def document(self, path: str, before: tuple[str, ...] = ()) -> Table:
+    def document(self, path: str, ancestors: tuple[str, ...] = ()) -> Table:
         """Return a file merged with the files that it includes. `before` is the chain of including files."""
         if path not in self._documents:
-            self._documents[path] = self._with_includes(path, self._read(path), before)
+            self._documents[path] = self._with_includes(path, self._read(path), ancestors)
         return self._documents[path]
 
     def _read(self, path: str) -> Table:
@@ -84,25 +84,30 @@ class _Reader:
         if excess := self._size.excess():
             raise CommandError(f"{path}: with `include` and `extends` resolved, the Compose files have {excess}")
 
-    def _with_includes(self, path: str, written: Table, before: tuple[str, ...]) -> Table:
-        if not written.get("include"):
-            return written
-        if len(before) >= CHAIN_MAX:
-            raise CommandError(f"{before[0]}: include: the chain has more than {CHAIN_MAX} steps, which is the limit")
-        document = _like(written, {key: each for key, each in written.items() if key != "include"})
+    def _with_includes(self, path: str, original: Table, ancestors: tuple[str, ...]) -> Table:
+        if not original.get("include"):
+            return original
+        if len(ancestors) >= CHAIN_MAX:
+            raise CommandError(
+                f"{ancestors[0]}: include: the chain has more than {CHAIN_MAX} steps, which is the limit"
+            )
+        document = _with_tags_of(original, {key: each for key, each in original.items() if key != "include"})
         variables = [str(Path(path).with_name(".env"))]
-        for there in dict.fromkeys(_included(path, written["include"])):
-            if there in (path, *before):
+        for other_path in dict.fromkeys(_included(path, original["include"])):
+            if other_path in (path, *ancestors):
                 raise CommandError(f"{path}: include: The files include each other in a cycle.")
-            if there in self._documents:
-                self._count(path, size_of(self._documents[there]))
-            other = self.document(there, (*before, path))
-            folder = os.path.relpath(Path(there).parent, Path(path).parent)
-            parts = {name: other.get(name) or {} for name in PARTS}
-            parts["services"] = self.services(there, other, required=False)
-            moved = {name: {key: _from(folder, each) for key, each in part.items()} for name, part in parts.items()}
-            document = _joined("", moved, document)
-            variables += other.get(VARIABLES) or [str(Path(there).with_name(".env"))]
+            if other_path in self._documents:
+                self._count(path, size_of(self._documents[other_path]))
+            other = self.document(other_path, (*ancestors, path))
+            directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
+            parts = {name: other.get(name) or {} for name in SECTIONS}
+            parts["services"] = self.services(other_path, other, required=False)
+            moved = {
+                name: {key: _rebase_paths(directory, each) for key, each in part.items()}
+                for name, part in parts.items()
+            }
+            document = _merge("", moved, document)
+            variables += other.get(VARIABLES) or [str(Path(other_path).with_name(".env"))]
         return {**document, VARIABLES: [*dict.fromkeys(variables)]}
 
     def services(self, path: str, document: Table, *, required: bool = True) -> Table:
@@ -110,29 +115,33 @@ class _Reader:
         services = document.get("services") or {}
         if required and not services:
             raise CommandError(f"{path}: expected a Compose file, with `services`")
-        return _like(services, {name: self._extended(path, services, name, ()) for name in services})
+        return _with_tags_of(services, {name: self._resolve_extends(path, services, name, ()) for name in services})
 
-    def _extended(self, path: str, services: Table, name: str, before: tuple[tuple[str, str], ...]) -> Any:
+    def _resolve_extends(self, path: str, services: Table, name: str, ancestors: tuple[tuple[str, str], ...]) -> Any:
         service = services.get(name)
         if not isinstance(service, dict) or "extends" not in service:
             return service
-        field, written = f"{path}: services.{name}.extends", service["extends"]
-        other = written if isinstance(written, dict) else {"service": written}
+        field, original = f"{path}: services.{name}.extends", service["extends"]
+        other = original if isinstance(original, dict) else {"service": original}
         if other.keys() - {"file", "service"}:
             raise CommandError(f"{field}: {other!r} is not valid; expected only the keys `service` and `file`")
-        there = os.path.normpath(Path(path).parent / str(other["file"])) if other.get("file") else path
+        other_path = os.path.normpath(Path(path).parent / str(other["file"])) if other.get("file") else path
         base = str(other.get("service"))
-        if (there, base) in (*before, (path, name)):
+        if (other_path, base) in (*ancestors, (path, name)):
             raise CommandError(f"{field}: services extend each other in a circle")
-        if len(before) >= CHAIN_MAX:
+        if len(ancestors) >= CHAIN_MAX:
             raise CommandError(f"{field}: the chain has more than {CHAIN_MAX} steps, which is the limit")
-        known = services if there == path else self.document(there).get("services") or {}
+        known = services if other_path == path else self.document(other_path).get("services") or {}
         if not isinstance(known.get(base), dict):
-            raise CommandError(f"{field}: {there} has no service {base}")
+            raise CommandError(f"{field}: {other_path} has no service {base}")
         self._count(path, size_of(known[base]))
-        own = _like(service, {key: value for key, value in service.items() if key != "extends"})
-        folder = os.path.relpath(Path(there).parent, Path(path).parent)
-        return _joined("", _from(folder, self._extended(there, known, base, (*before, (path, name)))), own)
+        override = _with_tags_of(service, {key: value for key, value in service.items() if key != "extends"})
+        directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
+        return _merge(
+            "",
+            _rebase_paths(directory, self._resolve_extends(other_path, known, base, (*ancestors, (path, name)))),
+            override,
+        )
 
 
 def _checked(path: str, document: Any) -> Table:
@@ -150,7 +159,7 @@ def _checked(path: str, document: Any) -> Table:
     for key, value in document.items():
         if key == VARIABLES or (key not in TOP_LEVEL and not str(key).startswith("x-")):
             raise CommandError(f"{path}: {key!r} is not valid; {unknown_key(str(key), TOP_LEVEL)}")
-        if key in ("services", *PARTS) and not isinstance(value, dict | None):
+        if key in ("services", *SECTIONS) and not isinstance(value, dict | None):
             raise CommandError(f"{path}: {key} is not valid; expected a table with one entry for each name")
     return document
 
@@ -166,52 +175,52 @@ def _included(path: str, included: Any) -> Iterator[str]:
             yield os.path.normpath(Path(path).parent / str(name))
 
 
-def _from(folder: str, said: Any) -> Any:
+def _rebase_paths(directory: str, declared: Any) -> Any:
     """Return a service, config or secret of a file in another folder as one of this folder says it."""
-    if folder == "." or not isinstance(said, dict):
-        return said
-    moved = {name: _path_from(folder, said[name]) for name in ("file", "env_file") if said.get(name)}
-    if said.get("volumes"):
-        moved["volumes"] = [_mount_from(folder, each) for each in list_of(said["volumes"])]
-    return said | moved
+    if directory == "." or not isinstance(declared, dict):
+        return declared
+    moved = {name: _rebase_path(directory, declared[name]) for name in ("file", "env_file") if declared.get(name)}
+    if declared.get("volumes"):
+        moved["volumes"] = [_rebase_mount(directory, each) for each in list_of(declared["volumes"])]
+    return declared | moved
 
 
-def _path_from(folder: str, path: Any) -> Any:
+def _rebase_path(directory: str, path: Any) -> Any:
     if isinstance(path, list):
-        return [_path_from(folder, each) for each in path]
+        return [_rebase_path(directory, each) for each in path]
     if isinstance(path, dict):
-        return path | {"path": _path_from(folder, path.get("path"))}
-    return os.path.join(folder, str(path))
+        return path | {"path": _rebase_path(directory, path.get("path"))}
+    return os.path.join(directory, str(path))
 
 
-def _mount_from(folder: str, mount: Any) -> Any:
+def _rebase_mount(directory: str, mount: Any) -> Any:
     source = str(mount.get("source") if isinstance(mount, dict) else mount)
     is_bind = isinstance(mount, dict) and mount.get("type") == "bind" and not source.startswith(("/", "~", "$"))
     if not source.startswith(".") and not is_bind:
         return mount
-    moved = f"./{os.path.join(folder, source)}"
+    moved = f"./{os.path.join(directory, source)}"
     return mount | {"source": moved} if isinstance(mount, dict) else moved
 
 
-def _like(written: Table, changed: Table) -> Table:
+def _with_tags_of(original: Table, changed: Table) -> Table:
     table = TaggedTable(changed)
-    table.instead = getattr(written, "instead", table.instead)
+    table.instead = getattr(original, "instead", table.instead)
     return table
 
 
-def _joined(name: str, base: Any, own: Any) -> Any:
+def _merge(name: str, base: Any, override: Any) -> Any:
     """Put two values of one field together as Compose does: the own one counts more."""
-    if name in NAMED:
-        base, own = _table(base), _table(own)
-    if isinstance(base, dict) and isinstance(own, dict):
-        base = {key: each for key, each in base.items() if key not in getattr(own, "instead", ())}
-        return base | {key: _joined(key, base[key], each) if key in base else each for key, each in own.items()}
+    if name in MAPPING_FIELDS:
+        base, override = _table(base), _table(override)
+    if isinstance(base, dict) and isinstance(override, dict):
+        base = {key: each for key, each in base.items() if key not in getattr(override, "instead", ())}
+        return base | {key: _merge(key, base[key], each) if key in base else each for key, each in override.items()}
     if name == "volumes" and isinstance(base, list):
-        return [*{_target(each): each for each in (*base, *list_of(own))}.values()]
-    if isinstance(base, list) and name not in WHOLE:
+        return [*{_target(each): each for each in (*base, *list_of(override))}.values()]
+    if isinstance(base, list) and name not in REPLACED_LISTS:
         present = {_identity(each) for each in base}
-        return base + [each for each in list_of(own) if _identity(each) not in present]
-    return base if own is None and isinstance(base, dict) else own
+        return base + [each for each in list_of(override) if _identity(each) not in present]
+    return base if override is None and isinstance(base, dict) else override
 
 
 def _identity(value: Any) -> str:

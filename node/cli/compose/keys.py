@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from node.cli.compose.values import ComposeFile, Wrong
+from node.cli.compose.values import ComposeFieldError, ComposeFile
 
 
 class Keys(NamedTuple):
@@ -64,7 +64,7 @@ def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> No
         if not isinstance(table, dict):
             continue
         if path in SERVICE_KEYS:
-            file.left_out += _left_out(shown, table, SERVICE_KEYS[path])
+            file.ignored += _left_out(shown, table, SERVICE_KEYS[path])
         for key, inner in table.items():
             for below in {f"{path}.{key}", f"{path}.*"} & SERVICE_KEYS.keys():
                 check_field(below, inner, file, f"{shown}.{key}")
@@ -72,7 +72,7 @@ def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> No
 
 def check_declaration(section: str, name: str, table: Mapping[str, Any], file: ComposeFile) -> None:
     """Check an entry of the top-level volumes, networks, secrets or configs. Raises Wrong."""
-    file.left_out += _left_out(f"{section}.{name}", table, TOP_LEVEL_KEYS[section])
+    file.ignored += _left_out(f"{section}.{name}", table, TOP_LEVEL_KEYS[section])
 
 
 def _left_out(path: str, table: Mapping[str, Any], keys: Keys) -> Iterator[str]:
@@ -82,5 +82,5 @@ def _left_out(path: str, table: Mapping[str, Any], keys: Keys) -> Iterator[str]:
             continue
         if key not in keys.left_out.split():
             hint = _HINTS.get(key, f"The supported keys are {', '.join(honoured)}.")
-            raise Wrong(f"{path}.{key} is not supported. {hint}")
+            raise ComposeFieldError(f"{path}.{key} is not supported. {hint}")
         yield f"{path}.{key}"

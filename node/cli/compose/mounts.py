@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.cli.compose.keys import check_declaration
-from node.cli.compose.values import ComposeFile, Table, Wrong, filled, list_of, table_of, truth_of
+from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
 TMPFS_SIZE = "64M"
@@ -44,7 +44,7 @@ class Mount(NamedTuple):
 
 def declaration(section: str, name: str, file: ComposeFile) -> Table:
     """Return a checked entry of the top-level volumes, networks, secrets or configs. Raises Wrong."""
-    table = table_of(filled((file.document.get(section) or {}).get(name) or {}, file.variables))
+    table = table_of(interpolate((file.document.get(section) or {}).get(name) or {}, file.variables))
     check_declaration(section, name, table, file)
     return table
 
@@ -63,7 +63,7 @@ def volumes(value: Any, file: ComposeFile) -> Table:
         elif mount.source:
             pairs = list(_named_volume(mount, file))
         elif mount.target.startswith(outer):
-            pairs = [("volume", f"{_own_name(file.service, mount.target)}:{mount.destination}")]
+            pairs = [("volume", f"{_private_volume_name(file.service, mount.target)}:{mount.destination}")]
         else:
             pairs = []
             file.warnings.append(
@@ -78,13 +78,13 @@ def volumes(value: Any, file: ComposeFile) -> Table:
 def _check_options(mount: Mount, file: ComposeFile) -> None:
     for option in mount.options:
         if option in _LEFT_OUT_OPTIONS:
-            file.left_out.append(f"the option {option} of {mount.target}")
+            file.ignored.append(f"the option {option} of {mount.target}")
         elif option not in _HONOURED_OPTIONS:
-            raise Wrong(f"{mount.target}: the mount option {option!r} is not supported; expected ro or rw")
+            raise ComposeFieldError(f"{mount.target}: the mount option {option!r} is not supported; expected ro or rw")
     if mount.kind == "tmpfs" and (mount.read_only or mount.source):
-        raise Wrong(f"{mount.target}: a tmpfs cannot be read-only or have a source")
+        raise ComposeFieldError(f"{mount.target}: a tmpfs cannot be read-only or have a source")
     if mount.settings.get("subpath") and not mount.source:
-        raise Wrong(f"{mount.target}: volume.subpath needs a named volume as its source")
+        raise ComposeFieldError(f"{mount.target}: volume.subpath needs a named volume as its source")
 
 
 def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
@@ -92,41 +92,45 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     key, slash, _ = mount.source.partition("/")
     declared = declaration("volumes", key, file)
     if (declared.get("driver") or "local") != "local":
-        raise Wrong(f"volumes.{key}.driver: {declared['driver']!r} is not supported; expected local")
+        raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported; expected local")
     external = declared.get("external") or "false"
     older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
-    is_external = isinstance(external, dict) or truth_of(external)
+    is_external = isinstance(external, dict) or parse_bool(external)
     if is_external or declared.get("name"):
         name = str(older_name or declared.get("name") or key)
         if _VOLUME_NAME.fullmatch(name) is None:
-            raise Wrong(f"volumes.{key}.name: {name!r} is not valid; expected up to 100 letters, digits, _ . and -")
+            raise ComposeFieldError(
+                f"volumes.{key}.name: {name!r} is not valid; expected up to 100 letters, digits, _ . and -"
+            )
         yield "named-volume", f"{key}={name}{':external' if is_external else ''}"
     subpath = os.path.normpath(str(mount.settings.get("subpath") or "."))
     if subpath.split("/")[0] in ("", "..") or ":" in subpath or (slash and subpath != "."):
-        raise Wrong(f"{mount.target}: volume.subpath: {subpath!r} is not valid; expected a path inside the volume")
+        raise ComposeFieldError(
+            f"{mount.target}: volume.subpath: {subpath!r} is not valid; expected a path inside the volume"
+        )
     yield "volume", f"{mount.source}{'' if subpath == '.' else f'/{subpath}'}:{mount.destination}"
 
 
 def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     """Yield the options for a local path. A small file becomes a config, and anything else is copied into a volume."""
-    source, target, here = mount.source, mount.target, _local_path(mount, file)
-    if source.endswith(".sock") or here.is_socket():
-        raise Wrong(f"Cannot mount the local socket {source}, because the service can run on any node. "
+    source, target, local_path = mount.source, mount.target, _local_path(mount, file)
+    if source.endswith(".sock") or local_path.is_socket():
+        raise ComposeFieldError(f"Cannot mount the local socket {source}, because the service can run on any node. "
                     "Remove the mount if the service works without it.")  # fmt: skip
-    if not truth_of(mount.settings.get("create_host_path", "true")) and not here.exists():
-        raise Wrong(f"{source} does not exist, and bind.create_host_path is false")
-    if here.is_file() and here.stat().st_size <= SECRET_BYTES_MAX:
-        file.left_out += [] if mount.read_only else [f"write access to {target}"]
-        yield "config", f"{target}=@{here}"
+    if not parse_bool(mount.settings.get("create_host_path", "true")) and not local_path.exists():
+        raise ComposeFieldError(f"{source} does not exist, and bind.create_host_path is false")
+    if local_path.is_file() and local_path.stat().st_size <= SECRET_BYTES_MAX:
+        file.ignored += [] if mount.read_only else [f"write access to {target}"]
+        yield "config", f"{target}=@{local_path}"
         return
-    if not file.copies_folders:
-        kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if here.is_file() else "directory"
-        raise Wrong(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
+    if not file.copy_directories:
+        kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
+        raise ComposeFieldError(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
                     "Add its contents to the image, or use --copy-folders to copy it into a volume.")  # fmt: skip
     option, name = _copy(mount, file)
-    yield option, f"{name}={here}"
-    if here.is_file():
-        yield from (("volume", f"{name}/{here.name}:{mount.destination}"), ("volume-file", target))
+    yield option, f"{name}={local_path}"
+    if local_path.is_file():
+        yield from (("volume", f"{name}/{local_path.name}:{mount.destination}"), ("volume-file", target))
     else:
         yield "volume", f"{name}:{mount.destination}"
 
@@ -137,35 +141,35 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     A path that no service can write to is copied on every deploy. Its volume has a different name from a writable
     copy, so that adding `:ro` to a mount later cannot overwrite the data that a service wrote before.
     """
-    here = _local_path(mount, file)
+    local_path = _local_path(mount, file)
     mounts = [(name, _mount(each)) for name, service in file.services.items() for each in service.get("volumes", ())]
     writable = [(name, each) for name, each in mounts if each.kind == "bind" and not each.read_only]
-    writers = [(name, each) for name, each in writable if _local_path(each, file) == here]
+    writers = [(name, each) for name, each in writable if _local_path(each, file) == local_path]
     if not writers:
         digest = zlib.crc32(os.fsencode(os.path.normpath(mount.source))) & 0xFFFFFF
         return "read-only-folder", f"{_volume_name(mount.source)[:22]}-ro-{digest:06x}".lstrip("-")
-    if here.is_file():
+    if local_path.is_file():
         service, writer = writers[0] if mount.read_only else (file.service, mount)
-        return "folder", _own_name(service, writer.target)
+        return "folder", _private_volume_name(service, writer.target)
     name = _folder_name(writers[0][1] if mount.read_only else mount)
     others = [each.source for _, each in mounts if each.kind == "volume" and each.source == name]
     for _, each in writable:
         path = _local_path(each, file)
-        others += [each.source] if _folder_name(each) == name and path != here and not path.is_file() else []
+        others += [each.source] if _folder_name(each) == name and path != local_path and not path.is_file() else []
     if others:
-        raise Wrong(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
+        raise ComposeFieldError(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
     return "folder", name
 
 
 def _local_path(mount: Mount, file: ComposeFile) -> Path:
-    return Path(os.path.abspath(file.folder / os.path.expanduser(mount.source)))
+    return Path(os.path.abspath(file.directory / os.path.expanduser(mount.source)))
 
 
 def _folder_name(mount: Mount) -> str:
     return _volume_name(mount.source) or "folder"
 
 
-def _own_name(service: str, target: str) -> str:
+def _private_volume_name(service: str, target: str) -> str:
     """Return what a volume is called that one service has at one place."""
     words = _volume_name(f"{service}/{target.rpartition('/')[2].partition('.')[0]}")
     return f"{words[:25]}-{zlib.crc32(f'{service}:{target}'.encode()) & 0xFFFFFF:06x}".lstrip("-")
@@ -177,24 +181,24 @@ def _volume_name(path: str) -> str:
     return "-".join(words[-2:])[-32:].strip("-_")
 
 
-def _mount(written: Any) -> Mount:
+def _mount(entry: Any) -> Mount:
     """Parse the short or the long syntax. Raises Wrong."""
-    if not isinstance(written, dict):
-        source, _, rest = str(written).partition(":")
+    if not isinstance(entry, dict):
+        source, _, rest = str(entry).partition(":")
         target, _, options = rest.partition(":")
         if not target:
-            return Mount("volume", "", _plain(source), [], {})
-        return Mount(_kind(source), source, _plain(target), options.split(","), {})
-    source, target = str(written.get("source") or ""), _plain(str(written.get("target") or ""))
-    kind = written.get("type") or _kind(source)
+            return Mount("volume", "", _strip_trailing_slash(source), [], {})
+        return Mount(_kind(source), source, _strip_trailing_slash(target), options.split(","), {})
+    source, target = str(entry.get("source") or ""), _strip_trailing_slash(str(entry.get("target") or ""))
+    kind = entry.get("type") or _kind(source)
     if kind not in ("volume", "bind", "tmpfs"):
-        raise Wrong(f"{target}: type: {kind!r} is not supported; expected volume, bind or tmpfs")
+        raise ComposeFieldError(f"{target}: type: {kind!r} is not supported; expected volume, bind or tmpfs")
     if not target or (kind == "bind" and not source):
-        raise Wrong(f"{written!r} is not valid; expected a {'source' if target else 'target'}")
-    if other := next((each for each in ("volume", "bind", "tmpfs") if each != kind and written.get(each)), None):
-        raise Wrong(f"{target}: `{other}` does not apply to a mount of type {kind}")
-    settings = table_of(written.get(kind) or {})
-    mode = "ro" if truth_of(written.get("read_only") or "false") else "rw"
+        raise ComposeFieldError(f"{entry!r} is not valid; expected a {'source' if target else 'target'}")
+    if other := next((each for each in ("volume", "bind", "tmpfs") if each != kind and entry.get(each)), None):
+        raise ComposeFieldError(f"{target}: `{other}` does not apply to a mount of type {kind}")
+    settings = table_of(entry.get(kind) or {})
+    mode = "ro" if parse_bool(entry.get("read_only") or "false") else "rw"
     return Mount(kind, source, target, [mode, settings.get("propagation") or ""], settings)
 
 
@@ -202,7 +206,7 @@ def _kind(source: str) -> str:
     return "bind" if source.startswith((".", "/", "~")) else "volume"
 
 
-def _plain(target: str) -> str:
+def _strip_trailing_slash(target: str) -> str:
     """Return a path without a slash at its end, as Docker takes it."""
     return target.rstrip("/") or target
 
@@ -213,28 +217,28 @@ def tmpfs(value: Any, file: ComposeFile) -> Table:
         target, _, text = str(each).partition(":")
         options = {name: setting for name, _, setting in (option.partition("=") for option in text.split(","))}
         mounts.append(f"{target}:{options.pop('size', TMPFS_SIZE)}")
-        file.left_out += [f"the option {name} of {target}" for name in options if name not in ("", "rw")]
+        file.ignored += [f"the option {name} of {target}" for name in options if name not in ("", "rw")]
     return {"tmpfs": mounts}
 
 
 def secrets(value: Any, file: ComposeFile) -> Table:
     """One whose target is a path is as a config: whoever runs inside may read it."""
     options: dict[str, list[str]] = {"secret": [], "config": []}
-    for name, target in _named(value):
+    for name, target in _references(value):
         key, text = _source("secrets", name, ("file", "environment"), file)
-        source = f"@{file.folder / os.path.expanduser(text)}" if key == "file" else f"${text}"
+        source = f"@{file.directory / os.path.expanduser(text)}" if key == "file" else f"${text}"
         options["config" if target.startswith("/") else "secret"].append(f"{target or name}={source}")
     return dict(options)
 
 
 def configs(value: Any, file: ComposeFile) -> Table:
     contents = []
-    for name, target in _named(value):
+    for name, target in _references(value):
         key, text = _source("configs", name, ("file", "content", "environment"), file)
         if key == "environment" and file.variables.get(text) is None:
-            raise Wrong(f"{name}: the variable {text} is not set, here or in .env")
+            raise ComposeFieldError(f"{name}: the variable {text} is not set, here or in .env")
         if key == "file":
-            source = f"@{file.folder / os.path.expanduser(text)}"
+            source = f"@{file.directory / os.path.expanduser(text)}"
         else:
             source = f"text:{text if key == 'content' else file.variables[text]}"
         contents.append(f"{target or f'/{name}'}={source}")
@@ -247,14 +251,14 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
     given = [key for key in keys if declared.get(key) is not None]
     expected = f"expected one with exactly one of {', '.join(f'`{key}`' for key in keys)} in the top-level `{section}`"
     external = declared.get("external") or "false"
-    if isinstance(external, dict) or truth_of(external):
-        raise Wrong(f"{name}: {expected}. Fofoca has no store for external {section}.")
+    if isinstance(external, dict) or parse_bool(external):
+        raise ComposeFieldError(f"{name}: {expected}. Fofoca has no store for external {section}.")
     if len(given) != 1:
-        raise Wrong(f"{name}: {expected}")
+        raise ComposeFieldError(f"{name}: {expected}")
     return given[0], str(declared[given[0]])
 
 
-def _named(value: Any) -> Iterator[tuple[str, str]]:
+def _references(value: Any) -> Iterator[tuple[str, str]]:
     """Yield the names of secrets or configs, each with its target or ""."""
     for each in list_of(value):
         table = each if isinstance(each, dict) else {"source": each}

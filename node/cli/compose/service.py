@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from node.base.notation.quantities import parse_size
-from node.base.notation.signal_names import is_systemds
+from node.base.notation.signal_names import is_systemd_halt_signal
 from node.base.plain_text import printable
 from node.cli.compose.document import FILES_MAX, VARIABLES, read_documents
 from node.cli.compose.keys import check_field
@@ -27,14 +27,14 @@ from node.cli.compose.values import (
     FALSE,
     HEALTHY,
     STARTED,
+    ComposeFieldError,
     ComposeFile,
     SeveralServices,
     Table,
-    Wrong,
-    filled,
+    interpolate,
     list_of,
+    parse_bool,
     table_of,
-    truth_of,
 )
 from node.cli.exit_codes import CommandError
 from node.cli.options import project
@@ -45,20 +45,25 @@ from scheduler.services.aliases import labels_of
 from scheduler.text_encoding import BadText
 
 PORTS_MAX = 32
-MEMORY_MOST = "2G"
+DEFAULT_MEMORY_LIMIT = "2G"
 """What a service may use whose file sets no limit: databases need more than what is reserved for each by default."""
 PROFILES = "COMPOSE_PROFILES"
-SAME = {**{option.compose: option.name for option in OPTIONS if option.compose}, "scale": "replicas"}
+DIRECT_FIELDS = {**{option.compose: option.name for option in OPTIONS if option.compose}, "scale": "replicas"}
 """Fields whose value an option takes as it is."""
 FLAGS = frozenset(option.compose for option in OPTIONS if option.value.form == "flag")
-LEFT_OUT = frozenset((
+IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
     "build", "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
     "platform", "profiles", "pull_policy", "runtime", "security_opt", "storage_opt", "userns_mode",
 ))  # fmt: skip
 """What a service can do without: all of them are always started again."""
-DOCKERS_CHECK = {"health-interval": "30s", "health-timeout": "30s", "health-start": "0s", "unhealthy": "report"}
+DOCKER_HEALTH_DEFAULTS = {
+    "health-interval": "30s",
+    "health-timeout": "30s",
+    "health-start": "0s",
+    "unhealthy": "report",
+}
 """Of a check, where its file says nothing."""
 _PORT = re.compile(
     r"(?:(\[[^]]*\]|[^:]*):(?=[^:]*:))?(?:(?:(\d{1,5})(?:-(\d{1,5}))?)?:)?(\d{1,5})(?:-(\d{1,5}))?(/\w+)?", re.ASCII
@@ -76,7 +81,7 @@ class ComposeService(NamedTuple):
 
 
 def read_compose(
-    paths: Sequence[str], name: str, in_project: str = "", *, copies_folders: bool = False
+    paths: Sequence[str], name: str, in_project: str = "", *, copy_directories: bool = False
 ) -> ComposeService:
     """Return the service that is called so, or the only one. One that the command line calls otherwise is not of the
     file's project.
@@ -85,54 +90,59 @@ def read_compose(
     """
     path, *overrides = paths
     document, services = read_documents(path, overrides)
-    called = {_called(each): each for each in services}
+    original_names = {_normalize_name(each): each for each in services}
     variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
-    variables[project.VARIABLE] = named = in_project or _project(path, document.get("name"), variables)
-    written, services = services, {key: shared_fields(path, key, each, variables) for key, each in services.items()}
-    if twice := next((each for each in services if called[_called(each)] != each), None):
-        raise CommandError(f"{path}: the services {twice} and {called[_called(twice)]} would both be named "
-                           f"{_called(twice)}. Rename one of them.")  # fmt: skip
-    wanted = services if name else _asked_for(path, {key: services[each] for key, each in called.items()}, variables)
-    if not name and len(called) > 1:
-        raise SeveralServices(_in_order(path, wanted))
-    chosen = _called(name) if len(called) > 1 else next(iter(called))
-    if chosen not in called:
-        raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(called)}.")
-    service = services[called[chosen]]
-    file = ComposeFile(Path(path).parent, document, services, variables, str(called[chosen]), copies_folders)
-    options = _options(path, str(called[chosen]), written[called[chosen]], file)
-    options["job-label"] = [*labels_of(_aliases(services, str(called[chosen]))), *_restart(service)]
-    conditions = {_waits_for(each, str(called[chosen])) for each in services.values()}
+    variables[project.VARIABLE] = project_name = in_project or _project(path, document.get("name"), variables)
+    entry, services = services, {key: shared_fields(path, key, each, variables) for key, each in services.items()}
+    if twice := next((each for each in services if original_names[_normalize_name(each)] != each), None):
+        raise CommandError(f"{path}: the services {twice} and {original_names[_normalize_name(twice)]} would both be "
+                           "named "
+                           f"{_normalize_name(twice)}. Rename one of them.")  # fmt: skip
+    enabled = (
+        services
+        if name
+        else _enabled_services(path, {key: services[each] for key, each in original_names.items()}, variables)
+    )
+    if not name and len(original_names) > 1:
+        raise SeveralServices(_sort_by_dependencies(path, enabled))
+    chosen = _normalize_name(name) if len(original_names) > 1 else next(iter(original_names))
+    if chosen not in original_names:
+        raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
+    service = services[original_names[chosen]]
+    file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
+    options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
+    options["job-label"] = [*labels_of(_aliases(services, str(original_names[chosen]))), *_restart(service)]
+    conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}
     awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
-    if name in ("", *services, *called):
-        return ComposeService(chosen, options, named, awaited)
+    if name in ("", *services, *original_names):
+        return ComposeService(chosen, options, project_name, awaited)
     return ComposeService(name, options, in_project, awaited)
 
 
 def _aliases(services: Table, name: str) -> list[str]:
     """Return what else a service is called: by itself, in its networks, and by those that link to it."""
-    said = services[name] if isinstance(services[name], dict) else {}
-    networks = said.get("networks")
-    names_given = [said.get("container_name"), str(said.get("hostname") or "").partition(".")[0]]
+    declared = services[name] if isinstance(services[name], dict) else {}
+    networks = declared.get("networks")
+    aliases = [declared.get("container_name"), str(declared.get("hostname") or "").partition(".")[0]]
     for each in networks.values() if isinstance(networks, dict) else ():
-        names_given += list_of(each.get("aliases") or []) if isinstance(each, dict) else []
+        aliases += list_of(each.get("aliases") or []) if isinstance(each, dict) else []
     links = (link for each in services.values() for link in _links(each))
-    names_given += [alias for service, alias in links if service == name]
-    return sorted({_called(each) for each in names_given if each} - {_called(name)})
+    aliases += [alias for service, alias in links if service == name]
+    return sorted({_normalize_name(each) for each in aliases if each} - {_normalize_name(name)})
 
 
 def _links(service: Any) -> list[tuple[str, str]]:
     """Return the services that one links to, each with what it calls it, or ""."""
-    said = service.get("links") if isinstance(service, dict) else None
-    return [(name, alias) for name, _, alias in (str(each).partition(":") for each in list_of(said or []))]
+    declared = service.get("links") if isinstance(service, dict) else None
+    return [(name, alias) for name, _, alias in (str(each).partition(":") for each in list_of(declared or []))]
 
 
-def _waits_for(service: Any, name: str) -> str:
-    said = (service.get("depends_on") if isinstance(service, dict) else None) or ()
-    how = said.get(name) if isinstance(said, dict) else None
-    if isinstance(how, dict):
-        return str(how.get("condition") or STARTED)
-    return STARTED if name in (*said, *(other for other, _ in _links(service))) else ""
+def _dependency_condition(service: Any, name: str) -> str:
+    declared = (service.get("depends_on") if isinstance(service, dict) else None) or ()
+    dependency = declared.get(name) if isinstance(declared, dict) else None
+    if isinstance(dependency, dict):
+        return str(dependency.get("condition") or STARTED)
+    return STARTED if name in (*declared, *(other for other, _ in _links(service))) else ""
 
 
 def _variables(paths: list[str]) -> dict[str, str | None]:
@@ -149,109 +159,118 @@ def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, st
 
     def fill(value: str, above: Mapping[str, str | None]) -> str:
         try:
-            return str(filled(value.replace("\\$", "$$"), ChainMap[str, Any](outer, cast(Table, above)), blank=True))
-        except Wrong as error:
+            return str(
+                interpolate(value.replace("\\$", "$$"), ChainMap[str, Any](outer, cast(Table, above)), blank=True)
+            )
+        except ComposeFieldError as error:
             raise BadText(f"cannot be interpolated: {error}") from None
 
     return read_variables(str(path), fill)
 
 
-def _asked_for(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
+def _enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
     """Return the services that belong to no profile, or to one that COMPOSE_PROFILES names."""
-    asked = set((variables.get(PROFILES) or "").split(","))
+    active_profiles = set((variables.get(PROFILES) or "").split(","))
     profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
-    others = [name for name, each in profiles.items() if each and not asked & {"*", *each}]
-    if others:
-        print(f"fofoca: {path}: Skipping services whose profiles are not in {PROFILES}: {', '.join(others)}",
+    disabled = [name for name, each in profiles.items() if each and not active_profiles & {"*", *each}]
+    if disabled:
+        print(f"fofoca: {path}: Skipping services whose profiles are not in {PROFILES}: {', '.join(disabled)}",
               file=sys.stderr)  # fmt: skip
-    if len(others) == len(services):
+    if len(disabled) == len(services):
         raise CommandError(
             f"{path}: No service is enabled, because all services have profiles. Select profiles with {PROFILES}."
         )
-    wanted = {name: each for name, each in services.items() if name not in others}
-    _check_dependencies(path, wanted, others)
-    return wanted
+    enabled = {name: each for name, each in services.items() if name not in disabled}
+    _check_dependencies(path, enabled, disabled)
+    return enabled
 
 
-def _check_dependencies(path: str, services: Table, others: list[str]) -> None:
+def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None:
     """Refuse what Compose refuses: a service that needs one which does not start."""
     for name, each in services.items():
-        said = (isinstance(each, dict) and each.get("depends_on")) or ()
-        for needed in said:
-            how = (said[needed] if isinstance(said, dict) else None) or {}
-            if _called(needed) not in services and str(how.get("required")).lower() not in FALSE:
-                why = f"has a profile that is not in {PROFILES}" if _called(needed) in others else "is not defined"
-                raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {why}.")
+        declared = (isinstance(each, dict) and each.get("depends_on")) or ()
+        for needed in declared:
+            dependency = (declared[needed] if isinstance(declared, dict) else None) or {}
+            if _normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
+                reason = (
+                    f"has a profile that is not in {PROFILES}"
+                    if _normalize_name(needed) in disabled
+                    else "is not defined"
+                )
+                raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {reason}.")
 
 
-def _project(path: str, own: Any, variables: Table) -> str:
+def _project(path: str, declared_name: Any, variables: Table) -> str:
     try:
-        return project.project_of_file(path, str(filled(own, variables) or ""), variables)
-    except Wrong as error:
+        return project.project_of_file(path, str(interpolate(declared_name, variables) or ""), variables)
+    except ComposeFieldError as error:
         raise CommandError(f"{path}: name: {error}") from None
 
 
-def _called(name: Any) -> str:
+def _normalize_name(name: Any) -> str:
     """Return a service's name as it can be here."""
     return str(name).replace("_", "-").lower()
 
 
-def _in_order(path: str, services: Table) -> list[str]:
+def _sort_by_dependencies(path: str, services: Table) -> list[str]:
     """Return the names of services, each behind those that it depends on."""
-    before = {
+    dependencies = {
         name: [
-            *map(_called, (isinstance(each, dict) and each.get("depends_on")) or ()),
-            *(_called(other) for other, _ in _links(each)),
+            *map(_normalize_name, (isinstance(each, dict) and each.get("depends_on")) or ()),
+            *(_normalize_name(other) for other, _ in _links(each)),
         ]
         for name, each in services.items()
     }
     try:
-        return [name for name in TopologicalSorter(before).static_order() if name in services]
+        return [name for name in TopologicalSorter(dependencies).static_order() if name in services]
     except CycleError:
         raise CommandError(f"{path}: The services have a circular dependency.") from None
 
 
 def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     options: Table = {"stop-grace": "10s"}  # Docker's, where stop_grace_period says nothing
-    place = ""
+    field_name = ""
     try:
-        place = "environment"
-        said = filled(table_of(service).get(place) or {}, file.variables)
-        file.own = dict(each.split("=", 1) for each in _environment(said, file)["env"] if "=" in each)
-        for place, written in table_of(service).items():
-            field = None if place.startswith("x-") else filled(written, file.variables)
-            check_field(place, field, file)
-            for option, value in _field(place, field, file).items():
+        field_name = "environment"
+        declared = interpolate(table_of(service).get(field_name) or {}, file.variables)
+        file.environment = dict(each.split("=", 1) for each in _environment(declared, file)["env"] if "=" in each)
+        for field_name, entry in table_of(service).items():
+            field = None if field_name.startswith("x-") else interpolate(entry, file.variables)
+            check_field(field_name, field, file)
+            for option, value in _field(field_name, field, file).items():
                 options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
         if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
             options |= {"stop-signal": None, "stop-grace": "0s"}
-        place = "networks"
+        field_name = "networks"
         _check_networks(file)
-        place = "image"
-        options[place] = options.get(place) or _built_image(path, service, file)
-        place = "entrypoint"
+        field_name = "image"
+        options[field_name] = options.get(field_name) or _built_image(path, service, file)
+        field_name = "entrypoint"
         _check_entrypoint(options)
-    except Wrong as error:
-        raise CommandError(f"{path}: services.{name}.{place}: {error}") from None
+    except ComposeFieldError as error:
+        raise CommandError(f"{path}: services.{name}.{field_name}: {error}") from None
     except (AttributeError, KeyError, TypeError, ValueError):
         raise CommandError(
-            f"{path}: services.{name}.{place}: The value does not match the Compose file format."
+            f"{path}: services.{name}.{field_name}: The value does not match the Compose file format."
         ) from None
-    if file.left_out:
+    if file.ignored:
         # Ofelia's and swarm-cronjob's labels say when a service runs.
-        by_clock = " To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
+        schedule_hint = (
+            " To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
+        )
         print(
-            f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.left_out))}{by_clock}", file=sys.stderr
+            f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.ignored))}{schedule_hint}",
+            file=sys.stderr,
         )
     for warning in file.warnings:
         print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
-    return _joined({key: value for key, value in options.items() if value is not None})
+    return _combine_options({key: value for key, value in options.items() if value is not None})
 
 
 def _built_image(path: str, service: Table, file: ComposeFile) -> str:
     """Return what Compose calls the image that it builds for a service."""
     if not service.get("build"):
-        raise Wrong("The field is missing. Specify the image to run.")
+        raise ComposeFieldError("The field is missing. Specify the image to run.")
     image = f"{file.variables[project.VARIABLE]}-{file.service}".lower()
     print(f"fofoca: {path}: Fofoca does not build Compose images, so {file.service} uses the cluster's image {image}. "
           f"To provide it, run `docker compose build` and then `docker save {image} | fofoca image import {image} -`.",
@@ -261,7 +280,7 @@ def _built_image(path: str, service: Table, file: ComposeFile) -> str:
 
 def _check_entrypoint(options: Table) -> None:
     if options.get("entrypoint") == [] and not options.get("command"):
-        raise Wrong(
+        raise ComposeFieldError(
             "An empty entrypoint requires a `command`, because the image's default command depends on its entrypoint."
         )
 
@@ -269,28 +288,28 @@ def _check_entrypoint(options: Table) -> None:
 def _field(name: str, value: Any, file: ComposeFile) -> Table:
     if name in FIELDS and value is not None:
         return FIELDS[name](value, file)
-    if name == "stop_signal" and is_systemds(str(value)):
+    if name == "stop_signal" and is_systemd_halt_signal(str(value)):
         return {"systemd": True}
     if name in FLAGS:
-        return {SAME[name]: truth_of(value)}
-    if name in SAME:
-        return {SAME[name]: value}
+        return {DIRECT_FIELDS[name]: parse_bool(value)}
+    if name in DIRECT_FIELDS:
+        return {DIRECT_FIELDS[name]: value}
     if value is None or name.startswith("x-") or str(value).lower() in FALSE:
         return {}
-    if name not in LEFT_OUT:
-        raise Wrong("This field is not supported. Remove it if the service works without it.")
-    file.left_out.append(name)
+    if name not in IGNORED_FIELDS:
+        raise ComposeFieldError("This field is not supported. Remove it if the service works without it.")
+    file.ignored.append(name)
     return {}
 
 
-def _joined(options: Table) -> Table:
+def _combine_options(options: Table) -> Table:
     """Put together what two fields say of one thing."""
     for amount in ("cpu", "memory"):  # what is only limited has as much for itself
         options.setdefault(amount, options.get(f"limit-{amount}"))
     if options["memory"] is None or (
-        "limit-memory" not in options and parse_size(options["memory"]) < parse_size(MEMORY_MOST)
+        "limit-memory" not in options and parse_size(options["memory"]) < parse_size(DEFAULT_MEMORY_LIMIT)
     ):
-        options["limit-memory"] = MEMORY_MOST
+        options["limit-memory"] = DEFAULT_MEMORY_LIMIT
     if options["cpu"] is None:
         options |= {"cpu": "100m", "cpu-weight": options.get("cpu-weight", "100")}
     if options["memory"] == options.get("limit-memory"):  # the limit follows what is asked for, also where that changes
@@ -309,7 +328,7 @@ def _words(value: Any) -> list[str]:
     try:
         return [str(each) for each in value] if isinstance(value, list) else shlex.split(str(value))
     except ValueError as error:
-        raise Wrong(f"{value!r} is not valid. Use shell syntax for the arguments ({error}).") from None
+        raise ComposeFieldError(f"{value!r} is not valid. Use shell syntax for the arguments ({error}).") from None
 
 
 def _environment(value: Any, file: ComposeFile) -> Table:
@@ -326,58 +345,60 @@ def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
 def _env_file(value: Any, file: ComposeFile) -> Table:
     long = [each if isinstance(each, dict) else {"path": each} for each in list_of(value)]
     if len(long) > FILES_MAX:
-        raise Wrong(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
+        raise ComposeFieldError(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
     variables: dict[str, str | None] = {}
     for each in long:
-        path = file.folder / str(each.get("path"))
-        if truth_of(each.get("required", "true")) or path.exists():
-            known = {**variables, **file.variables, **file.own}
+        path = file.directory / str(each.get("path"))
+        if parse_bool(each.get("required", "true")) or path.exists():
+            known = {**variables, **file.variables, **file.environment}
             one_of(each.get("format") or "raw", ("raw",))
             variables |= read_lines(f"{path}") if each.get("format") == "raw" else _read_variables(path, known)
     return {"env-file": [_variable(name, each, file=file) for name, each in variables.items()]}
 
 
 def _ports(value: Any, _: ComposeFile) -> Table:
-    return {"publish": [each for written in list_of(value) for each in _published(written)]}
+    return {"publish": [each for entry in list_of(value) for each in _published(entry)]}
 
 
-def _published(written: Any) -> Iterator[str]:
+def _published(entry: Any) -> Iterator[str]:
     """Yield the ports that one line stands for, as `--publish` has them."""
-    if isinstance(written, dict):
-        local = ":local" if written.get("mode") == "host" else ""
-        parts = [written.get(name) for name in ("host_ip", "published", "target")]
-        text = ":".join(str(each) for each in parts if each) + f"/{written.get('protocol') or 'tcp'}"
+    if isinstance(entry, dict):
+        local = ":local" if entry.get("mode") == "host" else ""
+        parts = [entry.get(name) for name in ("host_ip", "published", "target")]
+        text = ":".join(str(each) for each in parts if each) + f"/{entry.get('protocol') or 'tcp'}"
     else:
-        text, local = str(written), ""
+        text, local = str(entry), ""
     match = _PORT.fullmatch(text)
     if match is None:
-        raise Wrong(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
+        raise ComposeFieldError(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
     address, host, host_end, first, last, protocol = match.groups()
     if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - that it is everywhere is what counts
-        raise Wrong(
+        raise ComposeFieldError(
             f"{text!r} binds only to {address}, but ports are published on all nodes and addresses. Remove the address."
         )
     count = int(last or first) - int(first) + 1
     if not 1 <= count <= PORTS_MAX or (host_end and int(host_end) - int(host) + 1 != count):
-        raise Wrong(f"{text!r} is not valid. Both ranges must have the same number of ports, at most {PORTS_MAX}.")
-    for place in range(count):
-        outside = f"{int(host) + place}:" if host else ""
-        yield f"{outside}{int(first) + place}{(protocol or '').replace('/tcp', '')}{local}"
+        raise ComposeFieldError(
+            f"{text!r} is not valid. Both ranges must have the same number of ports, at most {PORTS_MAX}."
+        )
+    for offset in range(count):
+        outside = f"{int(host) + offset}:" if host else ""
+        yield f"{outside}{int(first) + offset}{(protocol or '').replace('/tcp', '')}{local}"
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
     """Without a test its times are for the image's own. A time of 0 says nothing."""
-    said = table_of(value)
-    test = said.get("test")
+    declared = table_of(value)
+    test = declared.get("test")
     kind, *words = test if isinstance(test, list) and test else ["CMD-SHELL", test]
-    if truth_of(said.get("disable", "false")) or kind == "NONE":
+    if parse_bool(declared.get("disable", "false")) or kind == "NONE":
         return {"no-healthcheck": True}
     if kind not in ("CMD", "CMD-SHELL"):
-        raise Wrong(f"test: {kind!r} is not valid. The first element must be CMD, CMD-SHELL or NONE.")
+        raise ComposeFieldError(f"test: {kind!r} is not valid. The first element must be CMD, CMD-SHELL or NONE.")
     command = ["sh", "-c", *words] if kind == "CMD-SHELL" else words
     names = {"interval": "interval", "timeout": "timeout", "start_period": "start", "retries": "failures"}
-    times = {f"health-{option}": said[name] for name, option in names.items() if not _is_zero(said.get(name))}
-    return {"health-command": shlex.join(map(str, command)), **DOCKERS_CHECK, **times} if test else times
+    times = {f"health-{option}": declared[name] for name, option in names.items() if not _is_zero(declared.get(name))}
+    return {"health-command": shlex.join(map(str, command)), **DOCKER_HEALTH_DEFAULTS, **times} if test else times
 
 
 def _is_zero(time: Any) -> bool:
@@ -386,48 +407,50 @@ def _is_zero(time: Any) -> bool:
 
 def _sysctls(value: Any, file: ComposeFile) -> Table:
     """Those of the network; the others belong to the node, or only new kernels let a container change them."""
-    said = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
-    file.left_out += [f"sysctl {each.partition('=')[0]}" for each in said if not each.startswith("net.")]
-    return {"sysctl": [each for each in said if each.startswith("net.")]}
+    declared = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
+    file.ignored += [f"sysctl {each.partition('=')[0]}" for each in declared if not each.startswith("net.")]
+    return {"sysctl": [each for each in declared if each.startswith("net.")]}
 
 
 def _deploy(value: Any, file: ComposeFile) -> Table:
-    said = table_of(value)
-    if said.get("mode", "replicated") != "replicated":
-        raise Wrong(f"Mode {said['mode']!r} is not supported. Set `replicas` instead.")
-    placement, update = (table_of(said.get(name) or {}) for name in ("placement", "update_config"))
+    declared = table_of(value)
+    if declared.get("mode", "replicated") != "replicated":
+        raise ComposeFieldError(f"Mode {declared['mode']!r} is not supported. Set `replicas` instead.")
+    placement, update = (table_of(declared.get(name) or {}) for name in ("placement", "update_config"))
     rules = [_constraint(str(each)) for each in placement.get("constraints") or ()]
     spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
     at_once = update.get("parallelism")
-    file.left_out += [f"the spread over {label}" for label in spread[1:]]
+    file.ignored += [f"the spread over {label}" for label in spread[1:]]
     return {
-        "replicas": said.get("replicas"),
+        "replicas": declared.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
         "constraint": rules,
         "per-node": placement.get("max_replicas_per_node"),
         "prefer-spread": next(iter(spread), None),
-        **_resources(table_of(said.get("resources") or {})),
+        **_resources(table_of(declared.get("resources") or {})),
     }
 
 
 def _constraint(text: str) -> str:
     match = _CONSTRAINT.fullmatch(text.strip())
     if match is None:
-        raise Wrong(f"The constraint {text!r} is not supported. Use node.labels.NAME == VALUE, or node.hostname.")
+        raise ComposeFieldError(
+            f"The constraint {text!r} is not supported. Use node.labels.NAME == VALUE, or node.hostname."
+        )
     return f"{match[1] or 'node'}{'=' if match[3] == '==' else '!='}{match[4]}"
 
 
-def _resources(said: Table) -> Table:
-    most, least = (table_of(said.get(name) or {}) for name in ("limits", "reservations"))
-    devices = least.get("devices") or ()
+def _resources(declared: Table) -> Table:
+    limits, reservations = (table_of(declared.get(name) or {}) for name in ("limits", "reservations"))
+    devices = reservations.get("devices") or ()
     if any("gpu" not in (each.get("capabilities") or ()) for each in devices):
-        raise Wrong("only GPUs can be reserved as devices; expected `capabilities: [gpu]`")
+        raise ComposeFieldError("only GPUs can be reserved as devices; expected `capabilities: [gpu]`")
     amounts = {
-        "limit-cpu": most.get("cpus"),
-        "limit-memory": most.get("memory"),
-        "pids": most.get("pids"),
-        "cpu": least.get("cpus"),
-        "memory": least.get("memory"),
+        "limit-cpu": limits.get("cpus"),
+        "limit-memory": limits.get("memory"),
+        "pids": limits.get("pids"),
+        "cpu": reservations.get("cpus"),
+        "memory": reservations.get("memory"),
         **_gpus(devices),
     }
     return {key: each for key, each in amounts.items() if each}
@@ -435,7 +458,7 @@ def _resources(said: Table) -> Table:
 
 def _gpus(devices: Any) -> Table:
     if devices == "all" or any(each.get("count", "all") == "all" for each in devices):
-        raise Wrong("Specify the number of GPUs, such as `count: 1`. Each task gets dedicated GPUs.")
+        raise ComposeFieldError("Specify the number of GPUs, such as `count: 1`. Each task gets dedicated GPUs.")
     return {"extra": [f"gpu:{each['count']}" for each in devices]}
 
 
@@ -452,7 +475,7 @@ def _bound(value: Any) -> str:
 def _hostname(value: Any, file: ComposeFile) -> Table:
     """Its first label, as it can be here."""
     label, dot, _ = str(value).partition(".")
-    file.left_out += ["the domain part of hostname"] if dot else []
+    file.ignored += ["the domain part of hostname"] if dot else []
     return {"hostname": label.replace("_", "-")}
 
 
@@ -464,7 +487,7 @@ def _extra_hosts(value: Any, _: ComposeFile) -> Table:
 
 def _networks(value: Any, file: ComposeFile) -> Table:
     """Of one that all services are in nothing is left out: its aliases count."""
-    file.left_out += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
+    file.ignored += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
     return {}
 
 
@@ -473,21 +496,23 @@ def _check_networks(file: ComposeFile) -> None:
     for name in file.services[file.service].get("networks") or ["default"]:
         declared = declaration("networks", name, file)
         if (declared.get("driver") or "bridge") not in ("bridge", "overlay"):
-            raise Wrong(f"networks.{name}.driver: {declared['driver']!r} is not supported; expected bridge or overlay")
-        if truth_of(declared.get("internal") or "false"):
+            raise ComposeFieldError(
+                f"networks.{name}.driver: {declared['driver']!r} is not supported; expected bridge or overlay"
+            )
+        if parse_bool(declared.get("internal") or "false"):
             file.warnings.append(f"the network {name} is declared internal, but the service is not isolated by it.")
 
 
 def _restart(service: Table) -> list[str]:
     """Return the label of a service that is not to be started again when it has done its work."""
     policy = (service.get("deploy") or {}).get("restart_policy")
-    said = (policy.get("condition") or "any") if isinstance(policy, dict) else service.get("restart")
-    return [] if said in ("always", "unless-stopped", "any") else [completion.LABEL]
+    declared = (policy.get("condition") or "any") if isinstance(policy, dict) else service.get("restart")
+    return [] if declared in ("always", "unless-stopped", "any") else [completion.LABEL]
 
 
 def _network_mode(value: Any, _: ComposeFile) -> Table:
     if value not in ("bridge", "default", "host", "none"):
-        raise Wrong(f"{value!r} is not supported. Use bridge, host or none.")
+        raise ComposeFieldError(f"{value!r} is not supported. Use bridge, host or none.")
     return {"network": value} if value in ("host", "none") else {}
 
 
@@ -509,7 +534,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "network_mode": _network_mode,
     "restart": lambda _value, _: {},  # a label says it
     "depends_on": lambda _value, _: {},  # counts where all of a file are started
-    "read_only": lambda value, _: {"read-only-root": truth_of(value)},
+    "read_only": lambda value, _: {"read-only-root": parse_bool(value)},
     "extra_hosts": _extra_hosts,
     "networks": _networks,
     "hostname": _hostname,

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from node.cli.compose.values import COMPLETED, FALSE, HEALTHY, STARTED, Table, Wrong, filled, list_of, table_of
+from node.cli.compose.values import (
+    COMPLETED,
+    FALSE,
+    HEALTHY,
+    STARTED,
+    ComposeFieldError,
+    Table,
+    interpolate,
+    list_of,
+    table_of,
+)
 from node.cli.exit_codes import CommandError
 
 
@@ -16,16 +26,16 @@ def shared_fields(path: str, name: str, service: Any, variables: Mapping[str, st
     fields = {}
     for key, normalize in SHARED_FIELDS.items():
         try:
-            if value := filled(service.get(key), variables, blank=True):
+            if value := interpolate(service.get(key), variables, blank=True):
                 fields[key] = normalize(value)
-        except Wrong as error:
+        except ComposeFieldError as error:
             raise CommandError(f"{path}: services.{name}.{key}: {error}") from None
     return fields
 
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise Wrong(f"{value!r} is not valid; expected a single value")
+        raise ComposeFieldError(f"{value!r} is not valid; expected a single value")
     return value
 
 
@@ -63,7 +73,7 @@ def _restart_mode(value: Any) -> str:
 
 def one_of(value: Any, choices: tuple[str, ...]) -> str:
     if value not in choices:
-        raise Wrong(f"{value!r} is not valid; expected one of {', '.join(choices)}")
+        raise ComposeFieldError(f"{value!r} is not valid; expected one of {', '.join(choices)}")
     return str(value)
 
 

@@ -23,7 +23,7 @@ STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_com
 TRUE, FALSE = ("true", "yes", "on", "y"), ("false", "no", "off", "n")
 
 
-class Wrong(Exception):
+class ComposeFieldError(Exception):
     """What is wrong with a field, in words."""
 
 
@@ -39,21 +39,21 @@ class SeveralServices(Exception):
 class ComposeFile:
     """What fields of a service refer to, and what was left out of it. `own`: the service's `environment`."""
 
-    folder: Path
+    directory: Path
     document: Table
     services: Table
     """All services, with variables interpolated in the fields that concern other services."""
     variables: Mapping[str, str | None]
     service: str = ""
-    copies_folders: bool = False
-    own: Mapping[str, str] = field(default_factory=dict)
-    left_out: list[str] = field(default_factory=list)
+    copy_directories: bool = False
+    environment: Mapping[str, str] = field(default_factory=dict)
+    ignored: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 def table_of(value: Any) -> Table:
     if not isinstance(value, dict):
-        raise Wrong(f"{value!r} is not valid. The value must be a mapping.")
+        raise ComposeFieldError(f"{value!r} is not valid. The value must be a mapping.")
     return {str(key): each for key, each in value.items()}
 
 
@@ -61,15 +61,15 @@ def list_of(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def truth_of(value: Any) -> bool:
+def parse_bool(value: Any) -> bool:
     """Read a truth value in any of YAML's spellings."""
     word = str(value).lower()
     if word not in (*TRUE, *FALSE):
-        raise Wrong(f"{value!r} is not valid. Use true or false.")
+        raise ComposeFieldError(f"{value!r} is not valid. Use true or false.")
     return word in TRUE
 
 
-def filled(value: Any, known: Mapping[str, str | None], *, blank: bool = False) -> Any:
+def interpolate(value: Any, known: Mapping[str, str | None], *, blank: bool = False) -> Any:
     """Interpolate variables as Compose does. An unset variable is empty, and causes a warning unless `blank` is set.
 
     Raises Wrong if a required variable is missing, a brace is not closed, or a limit is exceeded.
@@ -78,10 +78,12 @@ def filled(value: Any, known: Mapping[str, str | None], *, blank: bool = False) 
 
     def variable(name: str) -> str:
         nonlocal inserted
-        text = _plain(name, known, blank=blank)
+        text = _lookup(name, known, blank=blank)
         inserted += len(text)
         if inserted > INTERPOLATED_MAX:
-            raise Wrong(f"variables expand to more than {INTERPOLATED_MAX:,} characters, which is the limit")
+            raise ComposeFieldError(
+                f"variables expand to more than {INTERPOLATED_MAX:,} characters, which is the limit"
+            )
         return text
 
     def fill(each: Any) -> Any:
@@ -102,27 +104,27 @@ def _interpolated(text: str, known: Mapping[str, str | None], variable: Callable
         if match[1] or match[2]:
             parts.append(match[1] or variable(match[2]))
         else:
-            end = _closing(text, position)
-            parts.append(_in_braces(text[position:end], known, variable))
+            end = _find_closing_brace(text, position)
+            parts.append(_expand_braces(text[position:end], known, variable))
             position = end + 1
     return "".join(parts) + text[position:]
 
 
-def _plain(name: str, known: Mapping[str, str | None], *, blank: bool) -> str:
+def _lookup(name: str, known: Mapping[str, str | None], *, blank: bool) -> str:
     if known.get(name) is None and not blank:
-        _tell_blank(name)
+        _warn_unset(name)
     return known.get(name) or ""
 
 
 @cache
-def _tell_blank(name: str) -> None:
+def _warn_unset(name: str) -> None:
     """Once, however many services name it."""
     print(
         f"fofoca: The variable {name} is not set in the environment or in .env. Using an empty string.", file=sys.stderr
     )
 
 
-def _closing(text: str, begin: int) -> int:
+def _find_closing_brace(text: str, begin: int) -> int:
     """Return where the brace closes that opened before `begin`."""
     depth = 1
     for brace in _BRACE.finditer(text, begin):
@@ -130,18 +132,20 @@ def _closing(text: str, begin: int) -> int:
         if not depth:
             return brace.start()
         if depth > DEPTH_MAX:
-            raise Wrong(f"variables are nested more than {DEPTH_MAX} levels deep, which is the limit")
-    raise Wrong(f"{text!r} is not valid. Use ${{NAME}} for a variable, or $$ for a literal $.")
+            raise ComposeFieldError(f"variables are nested more than {DEPTH_MAX} levels deep, which is the limit")
+    raise ComposeFieldError(f"{text!r} is not valid. Use ${{NAME}} for a variable, or $$ for a literal $.")
 
 
-def _in_braces(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
+def _expand_braces(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
     match = _IN_BRACES.fullmatch(text)
     if match is None:
-        raise Wrong(f"${{{text}}} is not valid. Use a variable name, or $$ for a literal $.")
-    name, how, other = match[1], match[2] or "", match[3] or ""
-    is_there = bool(known.get(name)) if how.startswith(":") else known.get(name) is not None
-    if not how or (is_there and not how.endswith("+")):
+        raise ComposeFieldError(f"${{{text}}} is not valid. Use a variable name, or $$ for a literal $.")
+    name, operator, operand = match[1], match[2] or "", match[3] or ""
+    is_set = bool(known.get(name)) if operator.startswith(":") else known.get(name) is not None
+    if not operator or (is_set and not operator.endswith("+")):
         return variable(name)
-    if how.endswith("?"):
-        raise Wrong(f"The variable {name} is not set in the environment or in .env{other and f': {other}'}.")
-    return _interpolated(other, known, variable) if is_there == how.endswith("+") else ""
+    if operator.endswith("?"):
+        raise ComposeFieldError(
+            f"The variable {name} is not set in the environment or in .env{operand and f': {operand}'}."
+        )
+    return _interpolated(operand, known, variable) if is_set == operator.endswith("+") else ""

@@ -18,14 +18,14 @@ from scheduler.text_encoding import BadText
 
 EXPANDED_MAX = 1 << 20
 """The most characters that the values of one file may have in total, after interpolation."""
-_NOTHING = re.compile(r"\s*(?:#[^\n]*)?(?:\n|\Z)")
+_BLANK_OR_COMMENT = re.compile(r"\s*(?:#[^\n]*)?(?:\n|\Z)")
 _NAME = r"[ \t]*(?:export[ \t]+)?([^\s=:#]+)[ \t]*"
 _QUOTED = re.compile(_NAME + r"""[=:][ \t]*(?:'([^']*)'|"((?:[^"\\]|\\.)*)")[ \t]*(?:#[^\n]*)?(?:\n|\Z)""", re.DOTALL)
 _PLAIN = re.compile(_NAME + r"""(?:[=:](?![ \t]*["'])([^\n]*))?(?:\n|\Z)""")
 _COMMENT = re.compile(r"\s#.*")
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 Fill = Callable[[str, Mapping[str, str | None]], str]
-_MEANT = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$", "\n": ""}
+_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$", "\n": ""}
 
 
 def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
@@ -40,7 +40,7 @@ def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
                 f"env: {pair!r} is not valid. Use NAME=VALUE, or NAME to copy a variable from your environment."
             )
         values[name] = value if equals else None
-    return _with_own(values)
+    return _resolve_from_environment(values)
 
 
 def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[str, str | None]:
@@ -55,10 +55,10 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
         return CommandError(f"{path}: line {line} {problem}")
 
     while position < len(text):
-        match = _NOTHING.match(text, position) or _QUOTED.match(text, position) or _PLAIN.match(text, position)
+        match = _BLANK_OR_COMMENT.match(text, position) or _QUOTED.match(text, position) or _PLAIN.match(text, position)
         if match is None:
             raise refusal("is not valid; expected NAME=VALUE, with a quotation mark at both ends or at none")
-        if match.re is not _NOTHING:
+        if match.re is not _BLANK_OR_COMMENT:
             try:
                 values[match[1]] = value = _value(match, fill, values)
             except BadText as error:
@@ -72,7 +72,7 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
 
 def _value(line: re.Match[str], fill: Fill, above: Mapping[str, str | None]) -> str | None:
     if line.re is _QUOTED:
-        return line[2] if line[3] is None else _ESCAPED.sub(_meant, fill(line[3], above))
+        return line[2] if line[3] is None else _ESCAPED.sub(_unescape, fill(line[3], above))
     return None if line[2] is None else fill(_COMMENT.sub("", line[2]).strip(), above)
 
 
@@ -91,11 +91,11 @@ def _text(path: str) -> str:
         raise CommandError(f"{path}: {error}") from None
 
 
-def _meant(match: re.Match[str]) -> str:
-    return _MEANT.get(match[1], match[0])
+def _unescape(match: re.Match[str]) -> str:
+    return _ESCAPES.get(match[1], match[0])
 
 
-def _with_own(given: dict[str, str | None]) -> dict[str, str]:
+def _resolve_from_environment(given: dict[str, str | None]) -> dict[str, str]:
     """Put in what names alone stand for, which is no part of a file or a command that others may read."""
     values = {name: os.environ.get(name) if value is None else value for name, value in given.items()}
     if missing := [name for name, value in values.items() if value is None]:

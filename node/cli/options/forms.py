@@ -18,16 +18,22 @@ from typing import Any
 
 from node.base.config.limit_syntax import parse_bounds, parse_rates
 from node.base.errors import InvalidValue
-from node.base.notation.job_syntax import counts, parse_dependencies, parse_occasions, parse_warning, read_signal
+from node.base.notation.job_syntax import (
+    parse_counts,
+    parse_dependencies,
+    parse_mail_types,
+    parse_signal,
+    parse_warning,
+)
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.base.notation.timestamps import read_moment
+from node.base.notation.timestamps import parse_timestamp
 from node.cli.exit_codes import CommandError
 
 Reader = Callable[[Any, str], Any]
 SELF = "self"
 
 
-def each(read: Callable[[str], Any]) -> Reader:
+def repeated(read: Callable[[str], Any]) -> Reader:
     """Return a reader of an option that may be given often."""
     return lambda texts, _: [read(text) for text in texts]
 
@@ -59,11 +65,11 @@ def _rlimit(text: str) -> dict[str, Any]:
 
 def published(text: str) -> dict[str, Any]:
     """Read `8080:80`, `80` or `53/udp`, each also with `:local` at its end."""
-    place = text.removesuffix(":local")
-    ports, _, protocol = place.partition("/")
+    mapping = text.removesuffix(":local")
+    ports, _, protocol = mapping.partition("/")
     host, colon, port = ports.rpartition(":")
-    good = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
-    if not good or protocol not in ("", "tcp", "udp") or (place.endswith("/")):
+    is_valid = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
+    if not is_valid or protocol not in ("", "tcp", "udp") or (mapping.endswith("/")):
         expected = "[HOST:]PORT[/tcp or /udp][:local], such as 8080:80"
         raise CommandError(f"publish: {text!r} is not valid. Use {expected}.")
     fields: dict[str, Any] = {"port": int(port)}
@@ -71,7 +77,7 @@ def published(text: str) -> dict[str, Any]:
         fields["host_port"] = int(host)
     if protocol:
         fields["protocol"] = protocol
-    return fields | ({"local": True} if place != text else {})
+    return fields | ({"local": True} if mapping != text else {})
 
 
 def _host(text: str) -> str:
@@ -117,17 +123,17 @@ def _volume(text: str) -> dict[str, Any]:
     words = text.split(":")
     read_only = words[-1] == "ro"
     words = words[:-1] if words[-1] in ("ro", "rw") else words
-    name, _, folder = words[0].partition("/")
+    name, _, subdirectory = words[0].partition("/")
     if not name:
         raise CommandError(
             f"volume: {text!r} is not valid. Specify a volume by its name, not by a host path: "
             "NAME[/FOLDER]:TARGET[:ro]. Operators define host volumes in files.volumes."
         )
-    if len(words) == 3 and not folder:
-        folder = words[1]
+    if len(words) == 3 and not subdirectory:
+        subdirectory = words[1]
     elif len(words) != 2:
         raise CommandError(f"volume: {text!r} is not valid. Use NAME[/FOLDER]:TARGET[:ro] or NAME:FOLDER:TARGET[:ro].")
-    fields = {"name": name, "target": words[-1], "folder": folder, "read_only": read_only}
+    fields = {"name": name, "target": words[-1], "folder": subdirectory, "read_only": read_only}
     return {key: value for key, value in fields.items() if value not in ("", False)}
 
 
@@ -196,11 +202,11 @@ READERS: Mapping[str, Reader] = {
     "size": size,
     "time": parse_duration,
     "mac": lambda text, _: text.lower(),
-    "signal": read_signal,
+    "signal": parse_signal,
     "warning": lambda text, _: parse_warning(text),
-    "moment": lambda text, name: read_moment(text, name, time.time()),
+    "moment": lambda text, name: parse_timestamp(text, name, time.time()),
     "dependencies": lambda text, _: parse_dependencies(text),
-    "occasions": lambda text, _: parse_occasions(text),
+    "occasions": lambda text, _: parse_mail_types(text),
     "folder": lambda text, _: os.path.abspath(text),
     "error-file": _error_file,
     "open-mode": lambda text, _: text == "append",
@@ -208,19 +214,19 @@ READERS: Mapping[str, Reader] = {
     "http": _http,
     "statuses": _statuses,
     "scratch": lambda text, _: _scratch(text),
-    "counts": counts,
-    "typed-counts": lambda texts, name: counts(texts, name, typed=True),
+    "counts": parse_counts,
+    "typed-counts": lambda texts, name: parse_counts(texts, name, typed=True),
     "apart": lambda texts, _: [text for text in texts if text != SELF],
-    "disk": each(_disk),
-    "huge-pages": each(_huge_pages),
-    "rlimit": each(_rlimit),
-    "publish": each(published),
-    "host": each(_host),
-    "capability": each(_capability),
-    "volume": each(_volume),
-    "tmpfs": each(_tmpfs),
-    "secret": each(_secret),
-    "config": each(_config),
+    "disk": repeated(_disk),
+    "huge-pages": repeated(_huge_pages),
+    "rlimit": repeated(_rlimit),
+    "publish": repeated(published),
+    "host": repeated(_host),
+    "capability": repeated(_capability),
+    "volume": repeated(_volume),
+    "tmpfs": repeated(_tmpfs),
+    "secret": repeated(_secret),
+    "config": repeated(_config),
 }
 
 

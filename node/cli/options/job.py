@@ -10,12 +10,12 @@ from typing import Any
 import click
 
 from node.cli.names import IMAGE
-from scheduler.model.options import GROUPS, OPTIONS, TOGETHER, Option, Value
+from scheduler.model.options import GROUPS, OPTIONS, SAME_OPTION, Option, Value
 
 DASHES = "after --"
 COMMON = "Options"
 """The heading of those that most people need."""
-APART = (
+SUBMISSION_OPTIONS = (
     click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
     click.option(
         "--export",
@@ -30,15 +30,15 @@ APART = (
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add everything that may be said of a job."""
     words = click.argument("command", nargs=-1, type=click.UNPROCESSED)
-    return _added(command, (words, *map(_click_option, typed(OPTIONS)), *APART))
+    return _apply_options(command, (words, *map(_click_option, command_line_rows(OPTIONS)), *SUBMISSION_OPTIONS))
 
 
 def live_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add what may be said of a job that lives."""
-    return _added(command, map(_click_option, typed(each for each in OPTIONS if each.live)))
+    return _apply_options(command, map(_click_option, command_line_rows(each for each in OPTIONS if each.live)))
 
 
-def _added(command: Callable[..., Any], options: Iterable[Callable[..., Any]]) -> Callable[..., Any]:
+def _apply_options(command: Callable[..., Any], options: Iterable[Callable[..., Any]]) -> Callable[..., Any]:
     for option in reversed(tuple(options)):
         command = option(command)
     return command
@@ -49,9 +49,9 @@ def parameter(name: str) -> str:
     return name.replace("-", "_")
 
 
-def typed(rows: Iterable[Option]) -> Iterator[Option]:
+def command_line_rows(rows: Iterable[Option]) -> Iterator[Option]:
     """Yield the rows that are options of their own."""
-    return (row for row in rows if row.name and row.value != TOGETHER)
+    return (row for row in rows if row.name and row.value != SAME_OPTION)
 
 
 def _click_option(row: Option) -> Callable[..., Any]:
@@ -79,7 +79,7 @@ def _type(value: Value) -> Any:
     return {"number": int, "flag": None, "cancel": None}.get(value.form, str)
 
 
-_WORDS_OF_OTHERS = {word: row.name for row in OPTIONS for word in (row.docker, row.slurm) if word}
+_FOREIGN_OPTION_NAMES = {word: row.name for row in OPTIONS for word in (row.docker, row.slurm) if word}
 """What `docker run` and `sbatch` call an option."""
 
 
@@ -96,32 +96,35 @@ class JobCommand(click.Command):
             if isinstance(each, click.Option) and (record := each.get_help_record(ctx))
         }
         known = {name for names in groups().values() for name in names}
-        own = [name for name in records if name not in known]
-        for title, names in {**groups(), COMMON: [*groups()[COMMON], *own]}.items():
+        ungrouped = [name for name in records if name not in known]
+        for title, names in {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}.items():
             rows = [records[name] for name in names if name in records]
             if rows:
                 with formatter.section(title):
                     formatter.write_dl(rows, col_max=26)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        given = list(args)
+        original_args = list(args)
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            if own := _WORDS_OF_OTHERS.get(error.option_name.removeprefix("--")):
-                text = f"Unknown option {error.option_name}. Use --{own}."
+            if equivalent := _FOREIGN_OPTION_NAMES.get(error.option_name.removeprefix("--")):
+                text = f"Unknown option {error.option_name}. Use --{equivalent}."
                 raise click.NoSuchOption(error.option_name, text, ctx=ctx) from None
             raise
-        before = len(given) - len(ctx.params["command"]) - 1
-        ctx.meta[DASHES] = before >= 0 and given[before] == "--"
+        before = len(original_args) - len(ctx.params["command"]) - 1
+        ctx.meta[DASHES] = before >= 0 and original_args[before] == "--"
         return rest
 
 
 @cache
 def groups() -> dict[str, list[str]]:
     """Return the parameters' names under the headings of the help."""
-    common = [parameter(row.name) for row in typed(OPTIONS) if row.common]
-    rest = {title: [parameter(row.name) for row in typed(rows) if not row.common] for title, rows in GROUPS.items()}
+    common = [parameter(row.name) for row in command_line_rows(OPTIONS) if row.common]
+    rest = {
+        title: [parameter(row.name) for row in command_line_rows(rows) if not row.common]
+        for title, rows in GROUPS.items()
+    }
     rest["The job"] += ["args", "strict"]
     rest["Scripts"].append("export")
     return {COMMON: common, **rest}

@@ -12,7 +12,7 @@ from node.cli.exit_codes import CommandError
 
 VARIABLE = "COMPOSE_PROJECT_NAME"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]*", re.ASCII)
-_OTHER = re.compile(r"[^a-z0-9_-]", re.ASCII)
+_INVALID_CHARACTER = re.compile(r"[^a-z0-9_-]", re.ASCII)
 
 
 def checked_project(name: str) -> str:
@@ -23,11 +23,11 @@ def checked_project(name: str) -> str:
     return name
 
 
-def project_of_file(path: str, own: str, variables: Mapping[str, str | None]) -> str:
+def project_of_file(path: str, declared_name: str, variables: Mapping[str, str | None]) -> str:
     """Return the project of a Compose file: as the variable says, else by its `own` name, else by its folder."""
-    if told := checked_project(variables.get(VARIABLE) or ""):
-        return told
-    folder = Path(os.path.abspath(path)).parent.name
-    names = (_OTHER.sub("", text.lower()).lstrip("-_") for text in (own, folder))
+    if from_variable := checked_project(variables.get(VARIABLE) or ""):
+        return from_variable
+    directory = Path(os.path.abspath(path)).parent.name
+    names = (_INVALID_CHARACTER.sub("", text.lower()).lstrip("-_") for text in (declared_name, directory))
     # Compose refuses a folder without any such letter.
-    return next(filter(None, names), f"p{zlib.crc32(os.fsencode(folder)):08x}")
+    return next(filter(None, names), f"p{zlib.crc32(os.fsencode(directory)):08x}")

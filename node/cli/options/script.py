@@ -8,16 +8,16 @@ from typing import Any
 
 from node.base.host.login_environment import login_environment
 from node.cli.exit_codes import CommandError
-from node.cli.umask import own_umask
+from node.cli.umask import current_umask
 from node.slurm.directives import check_script, is_script, script_components
-from node.slurm.host_files import with_hosts_of_files
-from node.slurm.option_parser import OptionError, refuse
+from node.slurm.host_files import expand_host_files
+from node.slurm.option_parser import OptionError, check_support
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import SBATCH
 from scheduler.text_encoding import SAMPLE_BYTES
 
 
-def file_of(words: tuple[str, ...]) -> Path | None:
+def find_script(words: tuple[str, ...]) -> Path | None:
     """Return the script that a job's words begin with; None where they are a command."""
     path = Path(words[0]) if words else None
     try:
@@ -35,7 +35,7 @@ def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> d
         text = check_script(path.read_bytes())
         parsed, *others = script_components(text)
         for each in (parsed, *others):
-            refuse(each, SBATCH)
+            check_support(each, SBATCH)
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
@@ -47,8 +47,8 @@ def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> d
         name=path.name,
         arguments=arguments,
         directory=os.getcwd(),
-        umask=own_umask(),
+        umask=current_umask(),
         environment=dict(os.environ),
         login=login_environment,
     )
-    return job_body(with_hosts_of_files(options), submission, [with_hosts_of_files(each.values) for each in others])
+    return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])

@@ -24,8 +24,8 @@ from node.cli.exit_codes import CommandError
 from node.cli.options.project import checked_project
 from scheduler.text_encoding import BadText
 
-OWN = ("name", "project", "command")
-COMPOSE = (".yaml", ".yml")
+NON_OPTION_KEYS = ("name", "project", "command")
+COMPOSE_SUFFIXES = (".yaml", ".yml")
 
 
 class ServiceFile(NamedTuple):
@@ -40,13 +40,13 @@ class ServiceFile(NamedTuple):
 
 
 def read_service_file(
-    paths: Sequence[str], name: str, project: str, command: click.Command, *, copies_folders: bool = False
+    paths: Sequence[str], name: str, project: str, command: click.Command, *, copy_directories: bool = False
 ) -> ServiceFile:
     """Read a service. `name`, `project`: what the command line calls them, "" for nothing. `copies_folders`: those of
     this machine that a Compose file names."""
     path = ", ".join(paths)
     try:
-        named, given, project, awaited = _read(paths, name, project, copies_folders)
+        service_name, values, project, awaited = _read(paths, name, project, copy_directories)
     except OSError as error:
         raise CommandError(f"Cannot read {error.filename or path}: {error.strerror}.") from None
     except BadText as error:
@@ -58,31 +58,33 @@ def read_service_file(
         for name in each.opts
         if name.startswith("--")
     }
-    unknown = next((name for name in given if name not in options and name not in OWN), None)
+    unknown = next((name for name in values if name not in options and name not in NON_OPTION_KEYS), None)
     if unknown is not None:
-        raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*OWN, *options])}")
-    words = _words(path, given.pop("command", ()))
-    defaults = {options[key].name or "": _value(path, key, value, options[key]) for key, value in given.items()}
-    return ServiceFile(named, words, defaults, project, awaited)
+        raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*NON_OPTION_KEYS, *options])}")
+    words = _words(path, values.pop("command", ()))
+    defaults = {options[key].name or "": _value(path, key, value, options[key]) for key, value in values.items()}
+    return ServiceFile(service_name, words, defaults, project, awaited)
 
 
-def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -> tuple[str, dict[str, Any], str, str]:
-    if all(each.lower().endswith(COMPOSE) for each in paths):
+def _read(
+    paths: Sequence[str], name: str, project: str, copy_directories: bool
+) -> tuple[str, dict[str, Any], str, str]:
+    if all(each.lower().endswith(COMPOSE_SUFFIXES) for each in paths):
         from node.cli.compose.service import read_compose  # few have such a file, and what reads it is slow to come
 
-        return read_compose(paths, name, project, copies_folders=copies_folders)
+        return read_compose(paths, name, project, copy_directories=copy_directories)
     if len(paths) > 1:
         raise CommandError(f"--file: Cannot merge {', '.join(paths)}. Only Compose files can be merged.")
     (path,) = paths
-    given: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for key, value in read_toml(path).items():
-        if (option := key.replace("_", "-")) in given:
+        if (option := key.replace("_", "-")) in values:
             raise CommandError(f"{path}: {option} is set twice, once with - and once with _. Remove one of them.")
-        given[option] = value
-    named, in_project = given.pop("name", ""), str(given.pop("project", ""))
-    if not isinstance(named, str):
-        raise CommandError(f"{path}: name: {named!r} is not valid. The value must be a string.")
-    return name or named, given, project or checked_project(in_project), ""
+        values[option] = value
+    service_name, in_project = values.pop("name", ""), str(values.pop("project", ""))
+    if not isinstance(service_name, str):
+        raise CommandError(f"{path}: name: {service_name!r} is not valid. The value must be a string.")
+    return name or service_name, values, project or checked_project(in_project), ""
 
 
 def _words(path: str, command: Any) -> tuple[str, ...]:

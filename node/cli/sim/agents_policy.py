@@ -66,7 +66,7 @@ def to_settings(entries: object, path: str) -> Settings:
             )
         try:
             value = setting(kind, fields)
-            assert not isinstance(value, quotas.VolumeRoom)
+            assert not isinstance(value, quotas.VolumeQuota)
             check_setting(f"{kind}/{name}", value)
         except (InvalidValue, InvalidSpec) as error:
             raise CommandError(f"{path}: {kind}/{name}: {error}") from None
@@ -74,7 +74,7 @@ def to_settings(entries: object, path: str) -> Settings:
     return read
 
 
-def on_cluster(source: BatchTrace, cluster: Cluster | None, settings: Settings) -> dict[str, Any]:
+def cluster_options(source: BatchTrace, cluster: Cluster | None, settings: Settings) -> dict[str, Any]:
     """Return what whole agents (`sim.agents.many_homes`) have to know of a cluster; without one, nothing."""
     from sim.planning.site import hosts_of
     from sim.results.waits import details_of
@@ -84,8 +84,8 @@ def on_cluster(source: BatchTrace, cluster: Cluster | None, settings: Settings) 
     return {"cluster": tuple(hosts_of(cluster, source)), "settings": settings, "details": details_of(source)}
 
 
-def through_own_queue(
-    source: BatchTrace, cluster: Cluster | None, settings: Settings, outages: Sequence[Outage], said: Findings,
+def make_queue_replay(
+    source: BatchTrace, cluster: Cluster | None, settings: Settings, outages: Sequence[Outage], findings: Findings,
     clairvoyant: bool,
 ) -> Play:  # fmt: skip
     """Return what plays the trace by the agents' own queue; `said` gets what that assumes, and whom it refuses."""
@@ -95,62 +95,64 @@ def through_own_queue(
     from sim.replay.jobs import AGENTS, replay_jobs
     from sim.results.waits import details_of
 
-    settings = usable(source, settings, said, on_nodes=cluster is not None)
+    settings = applicable_settings(source, settings, findings, on_nodes=cluster is not None)
     rules = Rules(details_of(source), settings, begin_unix_s=source.begin_unix_s, outages=outages)
     # One that may fail needs a name, as others have it.
     pool = cluster is None and not outages
     hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
 
-    def played(policy: str, watch: Watch) -> Schedule:
+    def replay(policy: str, watch: Watch) -> Schedule:
         queue = AgentsQueue(hosts, rules, pool=pool)
-        leave_out_refused(queue, source, said)
+        record_rejected_jobs(queue, source, findings)
         return replay_jobs(source.workload, source.processors, AGENTS, clairvoyant, watch, queue)
 
-    return played
+    return replay
 
 
-def leave_out_refused(queue: AgentsQueue, source: BatchTrace, said: Findings) -> None:
-    for why, count in queue.refusals(source.workload).items():
-        said.leave_out(f"rejected by the settings: {why}", count)
+def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findings) -> None:
+    for reason, count in queue.refusals(source.workload).items():
+        findings.leave_out(f"rejected by the settings: {reason}", count)
 
 
-def _is_about_nodes(value: AnySetting) -> bool:
+def _refers_to_nodes(value: AnySetting) -> bool:
     from scheduler.model.settings import Partition, Reservation
 
     return isinstance(value, Reservation) or (isinstance(value, Partition) and bool(value.constraints))
 
 
-def without_nodes(settings: Settings, said: Findings) -> Settings:
+def without_nodes(settings: Settings, findings: Findings) -> Settings:
     """Return settings for nodes that are yet to be bought: partitions have all of them, and none is reserved."""
     from msgspec.structs import replace
 
     from scheduler.model.settings import Partition, Reservation
 
-    if about := [name for name, value in settings if _is_about_nodes(value)]:
-        said.assume(
+    if node_settings := [name for name, value in settings if _refers_to_nodes(value)]:
+        findings.assume(
             "settings that name nodes do not apply, so partitions contain all nodes and reservations are ignored",
-            about[0],
+            node_settings[0],
         )
-    kept = ((name, value) for name, value in settings if not isinstance(value, Reservation))
-    return [(name, replace(value, constraints=()) if isinstance(value, Partition) else value) for name, value in kept]
+    remaining = ((name, value) for name, value in settings if not isinstance(value, Reservation))
+    return [
+        (name, replace(value, constraints=()) if isinstance(value, Partition) else value) for name, value in remaining
+    ]
 
 
-def usable(source: BatchTrace, settings: Settings, said: Findings, *, on_nodes: bool) -> Settings:
+def applicable_settings(source: BatchTrace, settings: Settings, findings: Findings, *, on_nodes: bool) -> Settings:
     """Return the settings that can count for a trace; `said` gets what is assumed. Without nodes, CommandError for
     settings that name some."""
     from scheduler.model.settings import Preemption, PreemptMode, Reservation
 
     if any(isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE for _, value in settings):
-        said.assume(
+        findings.assume(
             "no job is preempted, because jobs with a time limit are never frozen and all jobs in a trace have one"
         )
-    if not on_nodes and (about := [name for name, value in settings if _is_about_nodes(value)]):
-        raise CommandError(f"--settings: {about[0]} refers to nodes. Add --cluster CLUSTER.toml.")
+    if not on_nodes and (node_settings := [name for name, value in settings if _refers_to_nodes(value)]):
+        raise CommandError(f"--settings: {node_settings[0]} refers to nodes. Add --cluster CLUSTER.toml.")
     if not source.begin_unix_s and any(isinstance(value, Reservation) for _, value in settings):
-        said.assume("reservations are ignored, because the trace has no absolute start time")
+        findings.assume("reservations are ignored, because the trace has no absolute start time")
         settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
     if settings and not source.details:
-        said.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
+        findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
     if on_nodes and not source.knows_memory:
-        said.assume("the trace has no memory data, so node memory is ignored")
+        findings.assume("the trace has no memory data, so node memory is ignored")
     return settings

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from sim.replay.tasks import Visit
     from sim.text_files import Findings
 
-SHOWN = 5
+BAD_LINES_SHOWN = 5
 FIRST_IN_JSON = 10
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 Command = Callable[..., Any]
 
@@ -41,49 +41,49 @@ def strict_option(command: Command) -> Command:
     return click.option("--strict", is_flag=True, help="Stop at the first bad line instead of skipping it.")(command)
 
 
-def tell(*files: Findings, rows: str = "rows") -> None:
+def print_findings(*files: Findings, rows: str = "rows") -> None:
     """Say of each file what was assumed, which lines were bad (the first of them) and what was left out, and why.
 
     Raises BadTrace where too much makes no sense.
     """
-    for said in files:
-        said.check_share()
-    for line in notes(*files, rows=rows):
+    for findings in files:
+        findings.check_share()
+    for line in format_findings(*files, rows=rows):
         print(line, file=sys.stderr)
 
 
-def notes(*files: Findings, rows: str = "rows") -> list[str]:
+def format_findings(*files: Findings, rows: str = "rows") -> list[str]:
     """Return the same as lines, which also stand on a report's page."""
     lines = []
-    for said in files:
-        lines += [f"assumed: {said.path}: {assumption}" for assumption in said.assumed]
-        lines += [f"bad line {said.path}:{line}: {why}" for line, why in said.first[:SHOWN]]
-        if said.count > SHOWN:
-            lines.append(f"... {said.count} bad lines in total")
-        lines += [f"skipped: {count} {rows} ({why})" for why, count in said.left_out.items()]
+    for findings in files:
+        lines += [f"assumed: {findings.path}: {assumption}" for assumption in findings.assumed]
+        lines += [f"bad line {findings.path}:{line}: {reason}" for line, reason in findings.first[:BAD_LINES_SHOWN]]
+        if findings.count > BAD_LINES_SHOWN:
+            lines.append(f"... {findings.count} bad lines in total")
+        lines += [f"skipped: {count} {rows} ({reason})" for reason, count in findings.left_out.items()]
     return lines
 
 
-def tell_span(said: Findings, visits: Sequence[Visit]) -> None:
+def note_averaging_period(findings: Findings, visits: Sequence[Visit]) -> None:
     """Note over which time means are taken, where tasks come and go."""
     from node.cli.output import duration
 
     span = duration(visits[-1].arrive_s - visits[0].arrive_s)
-    said.assume(f"averages cover {span}, from the first arrival to the last")
+    findings.assume(f"averages cover {span}, from the first arrival to the last")
 
 
-def document(*files: Findings) -> dict[str, Any]:
+def findings_document(*files: Findings) -> dict[str, Any]:
     """Return the same for JSON, all files together."""
     left_out: dict[str, int] = {}
-    for said in files:
-        for why, count in said.left_out.items():
-            left_out[why] = left_out.get(why, 0) + count
-    first = [{"line": line, "why": why} for said in files for line, why in said.first[:FIRST_IN_JSON]]
+    for findings in files:
+        for reason, count in findings.left_out.items():
+            left_out[reason] = left_out.get(reason, 0) + count
+    first = [{"line": line, "why": reason} for findings in files for line, reason in findings.first[:FIRST_IN_JSON]]
     return {
-        "bad_lines": sum(said.count for said in files),
+        "bad_lines": sum(findings.count for findings in files),
         "first_bad_lines": first,
         "left_out": left_out,
-        "assumed": [assumption for said in files for assumption in said.assumed],
+        "assumed": [assumption for findings in files for assumption in findings.assumed],
     }
 
 
@@ -94,8 +94,8 @@ def fingerprint(*paths: str | None) -> str:
         if path is not None and Path(path).is_file():
             try:
                 with Path(path).open("rb") as file:
-                    while piece := file.read(PIECE_BYTES):
-                        sum_ = zlib.crc32(piece, sum_)
+                    while chunk := file.read(CHUNK_BYTES):
+                        sum_ = zlib.crc32(chunk, sum_)
             except OSError as error:
                 raise CommandError(f"{path}: {(error.strerror or str(error)).lower()}") from None
     return f"{sum_:08x}"

@@ -57,5 +57,5 @@ def services(output: str, **options: Any) -> None:
     with open_result(output) as out:
         out.write("cpu_milli,memory_mib,creation_time,deletion_time\n")
         for each in containers:
-            gone_s = "" if each.stay_s == inf else f"{each.arrive_s + each.stay_s:.3f}"
-            out.write(f"{each.cpu_milli},{each.memory_mib},{each.arrive_s:.3f},{gone_s}\n")
+            departure_s = "" if each.stay_s == inf else f"{each.arrive_s + each.stay_s:.3f}"
+            out.write(f"{each.cpu_milli},{each.memory_mib},{each.arrive_s:.3f},{departure_s}\n")

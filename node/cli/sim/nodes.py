@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from node.cli.exit_codes import CommandError
-from node.cli.sim.inputs import document, notes, tell, tell_span
+from node.cli.sim.inputs import findings_document, format_findings, note_averaging_period, print_findings
 from node.cli.sim.progress import check_writable, open_result, watching
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ SEEDS_MAX = 1000
 def place_on_nodes(
     nodes: str | None, cluster: str | None, pods: str | None, policies: Sequence[str], arrivals: str, seed: int,
     seeds: int, strict: bool, as_json: bool, report: str | None, csv: str | None, mapping: str | None, days: int,
-    **living: str | None,
+    **overcommit_options: str | None,
 ) -> bool:  # fmt: skip
     """Run, print and write; return whether all runs came to their end."""
     from sim.replay.policies import check_policy
@@ -32,20 +32,24 @@ def place_on_nodes(
         raise CommandError(f"--seeds: {seeds} is not valid. Use a value from 1 to {SEEDS_MAX}.")
     check_writable("--report", report)
     check_writable("--csv", csv)
-    specs, said_nodes = _specs(nodes, cluster, strict)
-    tell(said_nodes)
+    specs, node_findings = _specs(nodes, cluster, strict)
+    print_findings(node_findings)
     if pods is None:
         from node.cli.sim import overcommit
 
-        asked, folder = living["overcommit"], living["usage"] or ""
+        ratios, directory = overcommit_options["overcommit"], overcommit_options["usage"] or ""
         return overcommit.fill(
-            specs, folder, days, policies, [said_nodes], asked, seed, as_json, report=report, csv=csv
+            specs, directory, days, policies, [node_findings], ratios, seed, as_json, report=report, csv=csv
         )
-    if any(value is not None for value in living.values()):
-        living |= {"report": report, "csv": csv}
-        return _living(pods, specs, said_nodes, policies, arrivals, seed, strict, as_json, mapping, living)
-    play, said_pods = _player(pods, specs, arrivals, strict, mapping, landed=csv is not None or report is not None)
-    tell(said_pods)
+    if any(value is not None for value in overcommit_options.values()):
+        overcommit_options |= {"report": report, "csv": csv}
+        return _run_overcommit(
+            pods, specs, node_findings, policies, arrivals, seed, strict, as_json, mapping, overcommit_options
+        )
+    play, pod_findings = _make_replay(
+        pods, specs, arrivals, strict, mapping, landed=csv is not None or report is not None
+    )
+    print_findings(pod_findings)
     runs: dict[str, list[Outcome]] = {}
     for policy, each in itertools.product(policies, range(seed, seed + seeds)):
         runs.setdefault(policy, []).append(play(policy, each))
@@ -57,7 +61,9 @@ def place_on_nodes(
         with open_result(report) as out:
             out.write(
                 placement_report(
-                    [outcomes[0] for outcomes in runs.values()], title="Placement", notes=notes(said_nodes, said_pods)
+                    [outcomes[0] for outcomes in runs.values()],
+                    title="Placement",
+                    notes=format_findings(node_findings, pod_findings),
                 )
             )
     if csv:
@@ -66,14 +72,19 @@ def place_on_nodes(
         for policy, outcomes in runs.items():
             with open_result(csv, policy if len(runs) > 1 else "") as out:
                 write_csv(out, outcomes[0])
-    about = {"nodes": len(specs), "bad_lines": said_nodes.count + said_pods.count}
-    _print([figures_of(policy, outcomes, about) for policy, outcomes in runs.items()], as_json, said_nodes, said_pods)
+    about = {"nodes": len(specs), "bad_lines": node_findings.count + pod_findings.count}
+    _print(
+        [summarize_runs(policy, outcomes, about) for policy, outcomes in runs.items()],
+        as_json,
+        node_findings,
+        pod_findings,
+    )
     return all(outcome.complete for outcomes in runs.values() for outcome in outcomes)
 
 
-def _living(
-    pods: str, specs: list[NodeSpec], said_nodes: Findings, policies: Sequence[str], arrivals: str, seed: int,
-    strict: bool, as_json: bool, mapping: str | None, living: dict[str, str | None],
+def _run_overcommit(
+    pods: str, specs: list[NodeSpec], node_findings: Findings, policies: Sequence[str], arrivals: str, seed: int,
+    strict: bool, as_json: bool, mapping: str | None, overcommit_options: dict[str, str | None],
 ) -> bool:  # fmt: skip
     """Tasks that come and go, with what they use and nodes that fail."""
     from node.cli.sim import overcommit
@@ -81,11 +92,11 @@ def _living(
 
     if arrivals != "trace":
         raise CommandError("--overcommit, --usage and --failures require --arrivals trace.")
-    visits, said = read_tasks(pods, mapping, strict)
-    tell_span(said, visits)
-    tell(said)
-    files = [said_nodes, said]
-    return overcommit.play(specs, visits, policies, files, seed=seed, as_json=as_json, **living)
+    visits, findings = read_tasks(pods, mapping, strict)
+    note_averaging_period(findings, visits)
+    print_findings(findings)
+    files = [node_findings, findings]
+    return overcommit.play(specs, visits, policies, files, seed=seed, as_json=as_json, **overcommit_options)
 
 
 def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[NodeSpec], Findings]:
@@ -96,47 +107,47 @@ def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[N
     if nodes is not None:
         return read_nodes(nodes, strict)
     assert cluster is not None
-    said = Findings(cluster, strict)
-    return read_cluster(cluster, said).specs, said
+    findings = Findings(cluster, strict)
+    return read_cluster(cluster, findings).specs, findings
 
 
-def _player(
+def _make_replay(
     pods: str, specs: list[NodeSpec], arrivals: str, strict: bool, mapping: str | None, landed: bool
 ) -> tuple[Callable[[str, int], Outcome], Findings]:
     """Read the pods; return what plays them under a policy with a seed."""
     from sim.replay.tasks import inflate, place, visit
     from sim.tables import first_lines
-    from sim.traces.history import looks_like, read_tasks
+    from sim.traces.history import matches_format, read_tasks
     from sim.traces.openb import read_pods
 
     if arrivals == "trace":
-        visits, said = read_tasks(pods, mapping, strict)
-        tell_span(said, visits)
+        visits, findings = read_tasks(pods, mapping, strict)
+        note_averaging_period(findings, visits)
 
-        def come_and_go(policy: str, seed: int) -> Outcome:
+        def replay_visits(policy: str, seed: int) -> Outcome:
             with watching(f"{policy} {seed}", len(visits)) as watch:
                 return visit(specs, visits, policy, seed, watch, landed)
 
-        return come_and_go, said
+        return replay_visits, findings
     try:
         percent = float(arrivals)
     except ValueError:
         raise CommandError(f"--arrivals: {arrivals!r} is not valid. Use a percentage or 'trace'.") from None
-    if mapping is not None or looks_like(first_lines(pods)):
-        stays, said = read_tasks(pods, mapping, strict)
-        demands = [each.demand for each in stays]
+    if mapping is not None or matches_format(first_lines(pods)):
+        tasks, findings = read_tasks(pods, mapping, strict)
+        demands = [each.demand for each in tasks]
     else:
-        demands, said = read_pods(pods, strict)
+        demands, findings = read_pods(pods, strict)
 
-    def come_and_stay(policy: str, seed: int) -> Outcome:
+    def replay_arrivals(policy: str, seed: int) -> Outcome:
         arriving = inflate(demands, specs, percent, seed)
         with watching(f"{policy} {seed}", len(arriving)) as watch:
             return place(specs, arriving, policy, seed, watch, landed)
 
-    return come_and_stay, said
+    return replay_arrivals, findings
 
 
-def figures_of(policy: str, outcomes: list[Outcome], about: dict[str, int]) -> dict[str, Any]:
+def summarize_runs(policy: str, outcomes: list[Outcome], about: dict[str, int]) -> dict[str, Any]:
     """The means over the seeds, and the main figure of each seed; an interrupted one counts only where it is alone."""
     complete = outcomes[-1].complete
     if not complete and len(outcomes) > 1:
@@ -168,7 +179,9 @@ def _print(runs: list[dict[str, Any]], as_json: bool, *files: Findings) -> None:
     from node.cli.output import print_json, print_table
 
     if as_json:
-        print_json({**runs[0], **document(*files)} if len(runs) == 1 else {"runs": runs, **document(*files)})
+        print_json(
+            {**runs[0], **findings_document(*files)} if len(runs) == 1 else {"runs": runs, **findings_document(*files)}
+        )
         return
     names = [name for name in runs[0] if name not in ("policy", "seeds", "complete")]
     rows = [[name, *(_cell(name, run[name]) for run in runs)] for name in names]

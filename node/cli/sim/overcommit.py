@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.cli import output
 from node.cli.exit_codes import CommandError
-from node.cli.sim.inputs import document, notes, tell
+from node.cli.sim.inputs import findings_document, format_findings, print_findings
 from node.cli.sim.progress import check_writable, open_result, watching
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sim.replay.usage import Usage
     from sim.text_files import Findings
 
-RIVALS = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
+AUTO_COMPARISON = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
 """What `--overcommit auto` alone is compared with."""
 TRACE = "trace"
 DAY_S = 86_400.0
@@ -53,8 +53,8 @@ def play(
     """
     from sim.replay.overcommit import overcommit as run
 
-    (used, said_usage), names = read_usage(usage, seed, visits), [spec.name for spec in specs]
-    outages, said_outages = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
+    (used, usage_findings), names = read_usage(usage, seed, visits), [spec.name for spec in specs]
+    outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
 
     def play_one(policy: str, ratios: Ratios) -> Result:
         with watching(f"{policy} {ratios}", len(visits)) as watch:
@@ -62,50 +62,52 @@ def play(
                 specs, visits, policy, ratios, used, outages, seed=seed, watch=watch, landed=bool(results["csv"])
             )
 
-    return _play_all(play_one, policies, overcommit, [*files, *said_usage, *said_outages], as_json, results)
+    return _play_all(play_one, policies, overcommit, [*files, *usage_findings, *outage_findings], as_json, results)
 
 
 def fill(
-    specs: Sequence[NodeSpec], folder: str, days: int, policies: Sequence[str], files: Sequence[Findings],
+    specs: Sequence[NodeSpec], directory: str, days: int, policies: Sequence[str], files: Sequence[Findings],
     overcommit: str | None, seed: int, as_json: bool, **results: str | None,
 ) -> bool:  # fmt: skip
     """Keep the nodes full of machines such as were recorded; otherwise as `play`."""
     from sim.replay.overcommit import fill as run
 
-    source, said = _recordings(folder, seed)
+    source, findings = _recordings(directory, seed)
     until_s = days * DAY_S
 
     def play_one(policy: str, ratios: Ratios) -> Result:
         with watching(f"{policy} {ratios}", round(until_s)) as watch:
-            told = lambda _done, now_s: watch(round(now_s), now_s)  # noqa: E731
-            return run(specs, source, until_s, policy, ratios, source, seed, told, landed=bool(results["csv"]))
+            report_progress = lambda _done, now_s: watch(round(now_s), now_s)  # noqa: E731
+            return run(
+                specs, source, until_s, policy, ratios, source, seed, report_progress, landed=bool(results["csv"])
+            )
 
-    return _play_all(play_one, policies, overcommit, [*files, said], as_json, results)
+    return _play_all(play_one, policies, overcommit, [*files, findings], as_json, results)
 
 
 def _play_all(
     play_one: Callable[[str, Ratios], Result], policies: Sequence[str], overcommit: str | None,
-    files: Sequence[Findings], as_json: bool, written: Mapping[str, str | None],
+    files: Sequence[Findings], as_json: bool, output_paths: Mapping[str, str | None],
 ) -> bool:  # fmt: skip
-    for name, path in written.items():
+    for name, path in output_paths.items():
         check_writable(f"--{name}", path)
     text = "1" if overcommit is None else overcommit.strip()
     results: list[Result] = []
-    for policy, ratios in itertools.product(policies, parse_ratios(RIVALS if text == "auto" else text)):
+    for policy, ratios in itertools.product(policies, parse_ratios(AUTO_COMPARISON if text == "auto" else text)):
         results.append(play_one(policy, ratios))
         if not results[-1].complete:
             break
-    if written["report"]:
+    if output_paths["report"]:
         from sim.results.report import overcommit_report
 
-        with open_result(written["report"]) as out:
-            out.write(overcommit_report(results, title="Overcommit", notes=notes(*files)))
-    if written["csv"]:
+        with open_result(output_paths["report"]) as out:
+            out.write(overcommit_report(results, title="Overcommit", notes=format_findings(*files)))
+    if output_paths["csv"]:
         from sim.replay.tasks import write_csv
 
         for each in results:
             name = f"{each.policy}-{each.ratios}".replace(":", "-") if len(results) > 1 else ""
-            with open_result(written["csv"], name) as out:
+            with open_result(output_paths["csv"], name) as out:
                 write_csv(out, each.landed)
     _print(results, as_json, *files)
     return all(each.complete for each in results)
@@ -135,7 +137,7 @@ def parse_ratios(text: str) -> list[Ratios]:
 def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tuple[Usage | None, list[Findings]]:
     """Return the use of a file, a folder, a model or of the tasks themselves, and what is to be said of the file."""
     from sim.replay.tasks import MeasuredVisit
-    from sim.replay.usage import Own, parse_model, read_series
+    from sim.replay.usage import TraceUsage, parse_model, read_series
     from sim.text_files import Findings
 
     if text is None:
@@ -143,29 +145,29 @@ def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tup
     if not text:
         raise CommandError("--usage: '' is not valid. Use a file, a directory, 'trace', or a model such as mean=0.4.")
     if text == TRACE and not os.path.exists(text):
-        known = [visit if isinstance(visit, MeasuredVisit) else MeasuredVisit(*visit) for visit in visits]
-        said = Findings("--usage trace")
-        if all(visit.used == MeasuredVisit.used for visit in known):
-            said.assume("the trace has no usage columns, so tasks use their full requests")
-        tell(said)
-        return Own([visit.used for visit in known], [visit.relatives for visit in known]), [said]
+        measured = [visit if isinstance(visit, MeasuredVisit) else MeasuredVisit(*visit) for visit in visits]
+        findings = Findings("--usage trace")
+        if all(visit.used == MeasuredVisit.used for visit in measured):
+            findings.assume("the trace has no usage columns, so tasks use their full requests")
+        print_findings(findings)
+        return TraceUsage([visit.used for visit in measured], [visit.relatives for visit in measured]), [findings]
     if os.path.isdir(text):
-        source, said = _recordings(text, seed)
-        return source, [said]
+        source, findings = _recordings(text, seed)
+        return source, [findings]
     if "=" in text and not os.path.exists(text):
         return parse_model(text, seed), []
-    series, said = read_series(text, seed=seed)
-    tell(said)
-    return series, [said]
+    series, findings = read_series(text, seed=seed)
+    print_findings(findings)
+    return series, [findings]
 
 
-def _recordings(folder: str, seed: int) -> tuple[Recordings, Findings]:
+def _recordings(directory: str, seed: int) -> tuple[Recordings, Findings]:
     from sim.replay.recorded import Recordings
     from sim.traces.machines import read_machines
 
-    machines, said = read_machines(folder)
-    tell(said, rows="files")
-    return Recordings(machines, seed), said
+    machines, findings = read_machines(directory)
+    print_findings(findings, rows="files")
+    return Recordings(machines, seed), findings
 
 
 def read_failures(
@@ -180,10 +182,10 @@ def read_failures(
     if "=" in text and not os.path.exists(text):
         mean_up_s, mean_down_s = parse_rate(text)
         return by_rate(len(names), until_s, mean_up_s, mean_down_s, seed, from_s), []
-    said = Findings(text, strict=True)
-    outages = read_outages(text, names, said)
-    tell(said)
-    return outages, [said]
+    findings = Findings(text, strict=True)
+    outages = read_outages(text, names, findings)
+    print_findings(findings)
+    return outages, [findings]
 
 
 def _print(results: Sequence[Result], as_json: bool, *files: Findings) -> None:
@@ -197,7 +199,7 @@ def _print(results: Sequence[Result], as_json: bool, *files: Findings) -> None:
         for each in results
     ]
     if as_json:
-        about = document(*files)
+        about = findings_document(*files)
         output.print_json({**runs[0], **about} if len(runs) == 1 else {"runs": runs, **about})
         return
     if any(isinstance(ratio, str) for each in results for ratio in each.ratios):

@@ -24,11 +24,11 @@ def check_writable(option: str, path: str | None) -> None:
 
 
 @contextmanager
-def open_result(path: str, several: str = "") -> Iterator[Any]:
+def open_result(path: str, label: str = "") -> Iterator[Any]:
     """Open a result; with several policies, each one's name goes before the suffix."""
     target = Path(path)
-    if several:
-        target = target.with_name(f"{target.stem}-{several}{target.suffix}")
+    if label:
+        target = target.with_name(f"{target.stem}-{label}{target.suffix}")
     try:
         with target.open("w", encoding="utf-8") as out:
             yield out
@@ -41,13 +41,13 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
     """A watcher that shows progress on a terminal and ends the replay on Ctrl-C."""
     stopped = []
     before = signal.signal(signal.SIGINT, lambda _number, _frame: stopped.append(True))
-    shows = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
     began = shown = time.monotonic()
 
     def watch(done: int, virtual_s: float) -> bool:
         nonlocal shown
         now = time.monotonic()
-        if shows and now - shown >= REFRESH_S:
+        if is_terminal and now - shown >= REFRESH_S:
             shown = now
             replace_line(_progress(title, done, total, now - began, virtual_s))
         return not stopped
@@ -60,11 +60,11 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
             replace_line("")
 
 
-def counting(total: int, done: int = 0) -> Callable[[], None]:
+def progress_counter(total: int, done: int = 0) -> Callable[[], None]:
     """Return what is called after each run, and shows on a terminal how many there were."""
     began, first = time.monotonic(), done
 
-    def told() -> None:
+    def advance() -> None:
         nonlocal done
         done += 1
         if sys.stderr.isatty():
@@ -72,7 +72,7 @@ def counting(total: int, done: int = 0) -> Callable[[], None]:
             bar = output.bar(done / total, 20)
             replace_line(f"{bar} {done} of {total}  ETA {left_s:.0f}s" + ("\n" if done == total else ""))
 
-    return told
+    return advance
 
 
 def _progress(title: str, done: int, total: int, passed_s: float, virtual_s: float) -> str:

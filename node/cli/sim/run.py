@@ -16,8 +16,8 @@ import click
 
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
-from node.cli.sim.agents_policy import on_cluster, read_settings, through_own_queue
-from node.cli.sim.inputs import document, filter_option, notes, strict_option, tell
+from node.cli.sim.agents_policy import cluster_options, make_queue_replay, read_settings
+from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, watching
 from scheduler.model.job_id import NODE_NUMBER_MAX
 
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 BATCH_OPTIONS = ("processors", "clairvoyant", "strong", "schedule", "homes", "gossip", "loss", "faster", "settings")
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
-USE_OPTIONS = ("overcommit", "usage", "days")
+OVERCOMMIT_OPTIONS = ("overcommit", "usage", "days")
 GOSSIP_S_MAX = 3600.0
-BOTH = ("seed", "failures")
+SHARED_OPTIONS = ("seed", "failures")
 
 
 @click.command(short_help="Replay a trace under a policy.")
@@ -113,13 +113,13 @@ def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...],
 def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], options: dict[str, Any]) -> bool:
     nodes, pods, cluster = options.pop("nodes"), options.pop("pods"), options.pop("cluster")
     node_wise = any(each is not None for each in (nodes, pods)) or (cluster is not None and trace is None)
-    foreign: tuple[str, ...] = BATCH_OPTIONS if node_wise else NODE_OPTIONS
+    inapplicable: tuple[str, ...] = BATCH_OPTIONS if node_wise else NODE_OPTIONS
     if not node_wise:
-        foreign = tuple(name for name in foreign if name not in BOTH)
-    for name in foreign:
+        inapplicable = tuple(name for name in inapplicable if name not in SHARED_OPTIONS)
+    for name in inapplicable:
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = "filter" if name == "strong" else name
-            if name in USE_OPTIONS:
+            if name in OVERCOMMIT_OPTIONS:
                 raise CommandError(f"--{name} requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
             raise CommandError(f"--{option} can only be used with {'TRACE' if node_wise else '--nodes and --pods'}.")
         options.pop(name)
@@ -159,8 +159,8 @@ def _batch(
 ) -> bool:  # fmt: skip
     from sim.replay.failing import replay_failing
     from sim.replay.jobs import AGENTS, check_policy, replay_jobs
-    from sim.replay.outages import of_processors
-    from sim.results.waits import tell_span
+    from sim.replay.outages import to_processor_outages
+    from sim.results.waits import warn_about_long_tail
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
 
@@ -175,31 +175,31 @@ def _batch(
     shape, processors = _machine(cluster, processors)
     rules = read_settings(settings, policies, through_agents=homes is not None and shape is not None)
     source = read_batch(trace, processors, strong == "strong", strict, mapping)
-    tell(source.bad, rows="jobs")
-    hosts, outages, said_failures = _failures(source, shape, failures, seed)
-    said_queue = Findings(settings or trace)
+    print_findings(source.bad, rows="jobs")
+    hosts, outages, failure_findings = _failures(source, shape, failures, seed)
+    queue_findings = Findings(settings or trace)
     play: Callable[..., Schedule] = partial(replay_jobs, source.workload, source.processors, clairvoyant=clairvoyant)
     if homes is not None:
-        heard: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
-        heard |= on_cluster(source, shape, rules)
-        play = _through_agents(source, outages, homes=homes, loss=loss, seed=seed, faster=faster, **heard)
+        agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
+        agent_options |= cluster_options(source, shape, rules)
+        play = _through_agents(source, outages, homes=homes, loss=loss, seed=seed, faster=faster, **agent_options)
     elif failures is not None:
-        lost = of_processors(outages, [host.processors for host in hosts])
-        play = partial(replay_failing, source.workload, source.processors, lost, clairvoyant=clairvoyant)
-    own = play
+        processor_outages = to_processor_outages(outages, [host.processors for host in hosts])
+        play = partial(replay_failing, source.workload, source.processors, processor_outages, clairvoyant=clairvoyant)
+    play_agents_queue = play
     if AGENTS in policies and homes is None:
-        own = through_own_queue(source, shape, rules, outages, said_queue, clairvoyant)
-    said = [source.bad, *said_failures, said_queue]
+        play_agents_queue = make_queue_replay(source, shape, rules, outages, queue_findings, clairvoyant)
+    findings = [source.bad, *failure_findings, queue_findings]
     schedules: list[Schedule] = []
     for policy in policies:
         with watching(policy, len(source.workload)) as watch:
-            schedules.append((own if policy == AGENTS else play)(policy=policy, watch=watch))
+            schedules.append((play_agents_queue if policy == AGENTS else play)(policy=policy, watch=watch))
         if not schedules[-1].complete:
             break
-    tell_span(schedules[0], said_queue)
-    tell(said_queue, rows="jobs")
-    _write_files(schedules, source, said, files)
-    _print(schedules, source, said, as_json, strong)
+    warn_about_long_tail(schedules[0], queue_findings)
+    print_findings(queue_findings, rows="jobs")
+    _write_files(schedules, source, findings, files)
+    _print(schedules, source, findings, as_json, strong)
     return schedules[-1].complete
 
 
@@ -247,39 +247,41 @@ def _through_agents(
     """Return what plays the trace under a policy on such nodes."""
     from sim.agents.many_homes import ManyHomesConfig, replay_homes
 
-    played = ManyHomesConfig(outages=tuple(outages), seed=seed, **setting)
+    config = ManyHomesConfig(outages=tuple(outages), seed=seed, **setting)
 
     def play(policy: str, watch: Callable[[int, float], bool]) -> Schedule:
-        return replay_homes(source.workload, source.processors, replace(played, queue_policy=policy), watch)
+        return replay_homes(source.workload, source.processors, replace(config, queue_policy=policy), watch)
 
     return play
 
 
 def _write_files(
-    schedules: list[Schedule], source: BatchTrace, said: Sequence[Findings], files: dict[str, str | None]
+    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], files: dict[str, str | None]
 ) -> None:
     from sim.results.measures import write_csv
     from sim.traces.swf import write_swf
 
     for each in schedules:
-        several = each.policy if len(schedules) > 1 else ""
+        label = each.policy if len(schedules) > 1 else ""
         if files["schedule"]:
-            with open_result(files["schedule"], several) as out:
+            with open_result(files["schedule"], label) as out:
                 write_swf(out, each.workload, each.processors, each.starts_s)
         if files["csv"]:
-            with open_result(files["csv"], several) as out:
+            with open_result(files["csv"], label) as out:
                 write_csv(out, each)
     if files["report"]:
         from sim.results.report import batch_report
         from sim.results.waits import waits_columns, waits_table
 
         with open_result(files["report"]) as out:
-            columns, told = waits_columns(source, schedules), notes(*said, rows="jobs")
+            columns, note_lines = waits_columns(source, schedules), format_findings(*findings, rows="jobs")
             waits = [waits_table(columns, columns[schedules[0].policy])]
-            out.write(batch_report(schedules, source.workload.name, told, waits, source.begin_unix_s))
+            out.write(batch_report(schedules, source.workload.name, note_lines, waits, source.begin_unix_s))
 
 
-def _print(schedules: list[Schedule], source: BatchTrace, said: Sequence[Findings], as_json: bool, strong: str) -> None:
+def _print(
+    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
+) -> None:
     from node.cli.output import print_json, print_table
     from sim.results.measures import Summary, summarise
 
@@ -289,7 +291,7 @@ def _print(schedules: list[Schedule], source: BatchTrace, said: Sequence[Finding
             "trace": source.workload.name,
             "filter": strong,
             "complete": schedules[-1].complete,
-            **document(*said),
+            **findings_document(*findings),
         }
         runs = [each._asdict() for each in summaries]
         print_json({**runs[0], **about} if len(runs) == 1 else {**about, "runs": runs})

@@ -15,14 +15,14 @@ import click
 from node.base.errors import InvalidValue
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
-from node.cli.sim.agents_policy import leave_out_refused, to_settings
-from node.cli.sim.inputs import document, notes, strict_option, tell
-from node.cli.sim.progress import check_writable, counting, open_result, watching
+from node.cli.sim.agents_policy import record_rejected_jobs, to_settings
+from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
 
 if TYPE_CHECKING:
     from node.slurm.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
-    from sim.planning.site import Change
+    from sim.planning.site import Scenario
     from sim.replay.jobs import Schedule
     from sim.results.waits import Groups
     from sim.traces.batch_trace import BatchTrace
@@ -83,22 +83,26 @@ def _read(conf: str, assoc: str | None) -> SlurmSite:
 
 def _associations(path: str) -> list[dict[str, str]]:
     from node.slurm.slurm_conf import ASSOCIATION_MAY_HAVE, ASSOCIATION_NEEDS
-    from sim.tables import open_table, plain_name
+    from sim.tables import normalize_name, open_table
     from sim.text_files import Findings
 
-    columns = {name: (plain_name(name),) for name in (*ASSOCIATION_NEEDS, *ASSOCIATION_MAY_HAVE)}
+    columns = {name: (normalize_name(name),) for name in (*ASSOCIATION_NEEDS, *ASSOCIATION_MAY_HAVE)}
     advice = "; use the output of `sacctmgr --parsable2 show associations`"
     with open_table(Findings(path, strict=True), columns, ASSOCIATION_MAY_HAVE, advice=advice) as table:
-        places = {name: place for name, place in table.places.items() if place >= 0}
-        return table.read(lambda row: {name: row[place].strip() for name, place in places.items()})
+        indexes = {name: index for name, index in table.columns.items() if index >= 0}
+        return table.read(lambda row: {name: row[index].strip() for name, index in indexes.items()})
 
 
-def _included(folder: Path, name: str) -> str | None:
+def _included(directory: Path, name: str) -> str | None:
     """Return a file that a slurm.conf includes. A copy from the site has it beside itself, whatever its path there."""
     from sim.text_files import read_text
 
-    places = (folder / name.removeprefix("/etc/slurm/").lstrip("/"), folder / Path(name).name, folder / name)
-    return next((read_text(each) for each in places if each.is_file()), None)
+    candidates = (
+        directory / name.removeprefix("/etc/slurm/").lstrip("/"),
+        directory / Path(name).name,
+        directory / name,
+    )
+    return next((read_text(each) for each in candidates if each.is_file()), None)
 
 
 def _cluster(read: SlurmSite) -> Cluster:
@@ -120,27 +124,30 @@ def _cluster(read: SlurmSite) -> Cluster:
     )
 
 
-def _write(folder: Path, cluster: Cluster, settings: list[dict[str, Any]]) -> None:
+def _write(directory: Path, cluster: Cluster, settings: list[dict[str, Any]]) -> None:
     from scheduler.settings.store import ENTRIES_MAX
     from sim.planning.cluster import format_types
 
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "cluster.toml").write_text(format_types(cluster.types), encoding="utf-8")
-        (folder / "settings.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "cluster.toml").write_text(format_types(cluster.types), encoding="utf-8")
+        (directory / "settings.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
     except OSError as error:
-        raise CommandError(f"--output: Cannot write to {folder}: {error.strerror}.") from None
+        raise CommandError(f"--output: Cannot write to {directory}: {error.strerror}.") from None
     if len(settings) > ENTRIES_MAX:
-        most = f"a live cluster accepts at most {ENTRIES_MAX:,}"
-        print(f"settings.json has {len(settings):,} settings, but {most}", file=sys.stderr)
+        limit_text = f"a live cluster accepts at most {ENTRIES_MAX:,}"
+        print(f"settings.json has {len(settings):,} settings, but {limit_text}", file=sys.stderr)
     counts = f"{cluster.processors} processors on {sum(each.count for each in cluster.types)} nodes"
-    print(f"{folder / 'cluster.toml'}, {folder / 'settings.json'}: {counts}, {len(settings)} settings", file=sys.stderr)
+    print(
+        f"{directory / 'cluster.toml'}, {directory / 'settings.json'}: {counts}, {len(settings)} settings",
+        file=sys.stderr,
+    )
 
 
 def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
     """Play the jobs as it was and with each change; return whether the watcher let it."""
-    from sim.planning.site import changes_of, queue_of, replay_site
-    from sim.results.waits import tell_span, waits_columns
+    from sim.planning.site import build_scenarios, queue_of, replay_site
+    from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
 
     source = read_batch(dump, cluster.processors, strict=strict)
@@ -148,51 +155,53 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
         source = source.without_memory()
     elif not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    now, *others = changes_of(source, cluster, settings)
-    leave_out_refused(queue_of(source, now), source, source.bad)
+    now, *others = build_scenarios(source, cluster, settings)
+    record_rejected_jobs(queue_of(source, now), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     with watching(now.name, len(source.workload)) as watch:
         first = replay_site(source, now, watch)
-    tell_span(first, source.bad)
-    tell(source.bad, rows="jobs")
+    warn_about_long_tail(first, source.bad)
+    print_findings(source.bad, rows="jobs")
     played = {now.name: first, **(_what_ifs(source, others) if first.complete else {})}
     changes = [each for each in (now, *others) if each.name in played]
     schedules = [played[each.name] for each in changes]
     columns = waits_columns(source, schedules)
-    _tell_results(read, source, changes, schedules, columns, **out)
+    _print_results(read, source, changes, schedules, columns, **out)
     return len(changes) > len(others)
 
 
-def _what_ifs(source: BatchTrace, changes: Sequence[Change]) -> dict[str, Schedule]:
+def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, Schedule]:
     """Return how it goes with each change, by its name; after Ctrl-C with those that are through."""
     from sim.planning.site import replay_all
 
     played: dict[str, Schedule] = {}
     with suppress(KeyboardInterrupt):
-        told = counting(len(changes))
+        advance = progress_counter(len(changes))
         for schedule in replay_all(source, changes):
             played[schedule.policy] = schedule
-            told()
+            advance()
     return played
 
 
-def _tell_results(
-    read: SlurmSite, source: BatchTrace, changes: Sequence[Change], schedules: Sequence[Schedule],
+def _print_results(
+    read: SlurmSite, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], as_json: bool, report: str | None,
 ) -> None:  # fmt: skip
     from node.cli.output import print_json, print_table
-    from sim.planning.site import AS_IT_IS, answers_of, site_report
+    from sim.planning.site import BASELINE, answers_of, site_report
     from sim.results.waits import rows_of
 
-    left = [f"not imported: {each}" for each in read.not_taken] + notes(source.bad, rows="jobs")
+    note_lines = [f"not imported: {each}" for each in read.not_taken] + format_findings(source.bad, rows="jobs")
     if report is not None:
         with open_result(report) as out:
-            out.write(site_report(read.name, source, changes, schedules, columns, left))
+            out.write(site_report(read.name, source, changes, schedules, columns, note_lines))
     answers = answers_of(changes, columns)
     if as_json:
-        told = {name: {key: each._asdict() for key, each in groups.items()} for name, groups in columns.items()}
-        print_json({"waits": told, "answers": dict(answers), "not_taken": read.not_taken, **document(source.bad)})
+        waits = {name: {key: each._asdict() for key, each in groups.items()} for name, groups in columns.items()}
+        print_json(
+            {"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **findings_document(source.bad)}
+        )
         return
-    print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[AS_IT_IS]))
+    print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
     for question, answer in answers:
         print(f"\n{question}\n  {answer}")

@@ -12,13 +12,13 @@ from node.cli.exit_codes import CommandError
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     Settings,
-    leave_out_refused,
+    applicable_settings,
     read_settings,
+    record_rejected_jobs,
     settings_option,
-    usable,
     without_nodes,
 )
-from node.cli.sim.inputs import document, filter_option, strict_option, tell
+from node.cli.sim.inputs import filter_option, findings_document, print_findings, strict_option
 
 if TYPE_CHECKING:
     from sim.planning.cluster import NodeType
@@ -79,7 +79,7 @@ def size(
         raise CommandError("Specify exactly one of TRACE and --pods.")
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
-    types, said_types = _types(type_texts, pods is not None)
+    types, type_findings = _types(type_texts, pods is not None)
     inputs = range(resamples + 1)
     rules = read_settings(settings, [policy or ""])
     if trace is not None:
@@ -88,32 +88,32 @@ def size(
         # Whatever the file says of its machine: the machine is what is looked for.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
         judge, start = _batch(source, policy or "easy", rules, types, inputs, on_nodes=bool(type_texts))
-        said = source.bad
+        findings = source.bad
     else:
         assert pods is not None
         if strong == "strong":
             raise CommandError("--filter can only be used with TRACE.")
-        judge, start, said = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
+        judge, start, findings = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
     tried: list[Trial] = []
     try:
         with progress_line() as show:
 
-            def trying(fleet: tuple[int, ...]) -> Sequence[Mapping[str, float]] | None:
+            def evaluate(fleet: tuple[int, ...]) -> Sequence[Mapping[str, float]] | None:
                 if not as_json:
-                    show(f"trying {_fleet(types, fleet)}")  # a search can take minutes
+                    show(f"trying {_format_fleet(types, fleet)}")  # a search can take minutes
                 return judge(fleet)
 
-            sizing = search(trying, types, targets, confidence, start, tried.append)
+            sizing = search(evaluate, types, targets, confidence, start, tried.append)
     except KeyboardInterrupt:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError(
             "The search was interrupted. The sizes tried so far are listed above.", exit_codes.INTERRUPTED
         ) from None
-    _print(sizing, types, figures, targets, as_json, resamples, said, said_types)
+    _print(sizing, types, figures, targets, as_json, resamples, findings, type_findings)
 
 
 def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings]:
-    from sim.planning.cluster import NodeType, parse_node_type, tell_doubts
+    from sim.planning.cluster import NodeType, parse_node_type, warn_about_node_sizes
     from sim.text_files import Findings
 
     if not texts and needed:
@@ -124,10 +124,10 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
             parsed.append(parse_node_type(text))
         except ValueError as error:
             raise CommandError(f"--node-type {text!r}: {error}") from None
-    said = Findings("--node-type")
-    tell_doubts(parsed, said)
-    tell(said)
-    return parsed or [NodeType("processor", 1, "1M")], said
+    findings = Findings("--node-type")
+    warn_about_node_sizes(parsed, findings)
+    print_findings(findings)
+    return parsed or [NodeType("processor", 1, "1M")], findings
 
 
 def _batch(
@@ -146,27 +146,27 @@ def _batch(
         raise BadValue(
             "node-type", types[cores.index(0)].name, "A node type for a batch trace needs at least one whole core."
         )
-    own = policy == AGENTS
-    if own:
-        settings = usable(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
+    uses_agents_queue = policy == AGENTS
+    if uses_agents_queue:
+        settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
         cluster = Cluster(tuple(each.with_count(count) for each, count in zip(types, fleet, strict=True)))
-        return cluster if own and on_nodes else cluster.processors
+        return cluster if uses_agents_queue and on_nodes else cluster.processors
 
-    if own:  # on so many nodes only the settings refuse, or that no node has what a job needs
+    if uses_agents_queue:  # on so many nodes only the settings refuse, or that no node has what a job needs
         ample = trials.queue(0, machine([max(AMPLE, -(-trials.largest // each)) for each in cores]))
-        leave_out_refused(ample, source, source.bad)
+        record_rejected_jobs(ample, source, source.bad)
         refused = ample.refusals(source.workload).total()
-    tell(source.bad, rows="jobs")
+    print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
         if sum(count * each for count, each in zip(fleet, cores, strict=True)) < trials.largest:
             return None
-        if own and trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused:
+        if uses_agents_queue and trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused:
             return None
-        return _on_all(inputs, lambda number: trials.run(number, machine(fleet), policy))
+        return _replay_inputs(inputs, lambda number: trials.run(number, machine(fleet), policy))
 
     return judge, max(trials.largest, round(trials.mean_load)) // max(cores)
 
@@ -179,18 +179,18 @@ def _nodes(
     from sim.traces.history import read_tasks
 
     check_policy(policy)
-    visits, said = read_tasks(pods, mapping, strict)
-    tell(said)
+    visits, findings = read_tasks(pods, mapping, strict)
+    print_findings(findings)
     trials = NodeInputs(visits)
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
         specs = [spec for each, count in zip(types, fleet, strict=True) for spec in each.specs(count)]
-        return _on_all(inputs, lambda number: trials.run(number, specs, policy))
+        return _replay_inputs(inputs, lambda number: trials.run(number, specs, policy))
 
-    return judge, 1, said
+    return judge, 1, findings
 
 
-def _on_all(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -> list[Mapping[str, float]]:
+def _replay_inputs(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -> list[Mapping[str, float]]:
     """Play each input, on all cores; return the figures in the inputs' order."""
     from sim.planning.sweep import sweep
 
@@ -198,7 +198,7 @@ def _on_all(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -
     return [figures for _, figures in sorted(ended, key=lambda pair: pair[0]["input"])]
 
 
-def _fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
+def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
     return " + ".join(f"{count} {each.name}" for each, count in zip(types, fleet, strict=True) if count) or "nothing"
 
 
@@ -216,21 +216,22 @@ def _print(
                 "figures": dict(sizing.best.figures),
                 "trials": _trials(sizing.trials),
                 "missed": _trials(sizing.missed),
-                **document(*files),
+                **findings_document(*files),
             }
         )
         return
     priced = any(each.price for each in types)
     _print_trials(sizing.trials, types, as_json, resamples)
     price = f", {sizing.price:g} per hour" if priced else ""
-    fleet, share = _fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
+    fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
     print(f"\n{fleet}{price}: meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(["FIGURE", "VALUE"], [[name, f"{sizing.best.figures[name]:.6g}"] for name in figures])
     for each in sizing.missed:
-        told = ", ".join(f"{target.figure} {each.figures[target.figure]:.6g}" for target in targets)
+        values = ", ".join(f"{target.figure} {each.figures[target.figure]:.6g}" for target in targets)
         print(
-            f"\nA larger size misses the targets: {_fleet(types, each.counts)} meets them for {each.share:.0%} of the "
-            f"inputs. On the trace: {told}"
+            f"\nA larger size misses the targets: {_format_fleet(types, each.counts)} meets them for {each.share:.0%} "
+            "of the "
+            f"inputs. On the trace: {values}"
         )
 
 
@@ -243,6 +244,7 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
         output.print_json({"inputs": resamples + 1, "trials": _trials(trials)})
         return
     rows = [
-        [_fleet(types, trial.counts), f"{trial.share:.0%}"] for trial in sorted(trials, key=lambda each: each.counts)
+        [_format_fleet(types, trial.counts), f"{trial.share:.0%}"]
+        for trial in sorted(trials, key=lambda each: each.counts)
     ]
     output.print_table(["NODES", f"TARGETS MET, OF {resamples + 1} INPUTS"], rows)

@@ -16,7 +16,7 @@ from node.cli.sim import snapshot_client
 @click.option(
     "-o", "--output", metavar="FILE", help="Output file. A .toml file contains only the nodes. [default: stdout]"
 )
-@connect.asks_node
+@connect.connection_options
 def snapshot(output: str | None) -> None:
     """Write a copy of the live cluster: nodes, settings, and every unfinished job with its tasks, for `fofoca sim
     what-if --snapshot` and `sim run --cluster`. Nothing is changed. It is for operators; commands, environments and
@@ -27,12 +27,12 @@ def snapshot(output: str | None) -> None:
     from sim.planning.cluster import format_snapshot
     from sim.planning.live_snapshot import encode_live
 
-    left_out: list[str] = []
+    skipped: list[str] = []
     try:
         if output is not None and output.endswith(".toml"):
-            text, left_out = format_snapshot(connect.agents().get("/v1/nodes").json())
+            text, skipped = format_snapshot(connect.agents().get("/v1/nodes").json())
         else:
-            copy = snapshot_client.copy_cluster()
+            copy = snapshot_client.fetch_snapshot()
             text = encode_live(copy).decode()
         if output is None:
             print(text, end="")
@@ -40,7 +40,7 @@ def snapshot(output: str | None) -> None:
             Path(output).write_text(text, encoding="utf-8")
     except OSError as error:
         raise CommandError(f"--output: Cannot write {output}: {error.strerror}.") from None
-    if left_out:
-        print(f"skipped nodes that are not alive: {', '.join(left_out)}", file=sys.stderr)
+    if skipped:
+        print(f"skipped nodes that are not alive: {', '.join(skipped)}", file=sys.stderr)
     elif output is not None and not output.endswith(".toml"):
         print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in copy.counts.items()), file=sys.stderr)

@@ -17,21 +17,21 @@ if TYPE_CHECKING:
 PAGES_MAX = 100_000
 
 
-def copy_cluster() -> Live:
+def fetch_snapshot() -> Live:
     """Ask every node for what it knows; those that don't answer are named in the copy and on stderr."""
     from scheduler.snapshot import NodeSnapshot
-    from sim.planning.live_snapshot import Live, decode_page, joined
+    from sim.planning.live_snapshot import Live, decode_page, merge_pages
 
     agents = connect.agents()
     states = {str(node["name"]): str(node["state"]) for node in agents.get("/v1/nodes").json()}
-    taken_unix_s, copies, missing = time.time(), [], []
+    taken_unix_s, snapshots, missing = time.time(), [], []
     for name in sorted(states):
         pages: list[NodeSnapshot] = []
         after: int | None = 0
         try:
             while after is not None and len(pages) < PAGES_MAX:
-                answer = agents.get(f"/v1/nodes/{quote(name, safe='')}/snapshot", after=after)
-                pages.append(decode_page(answer.body))
+                response = agents.get(f"/v1/nodes/{quote(name, safe='')}/snapshot", after=after)
+                pages.append(decode_page(response.body))
                 after = pages[-1].next
         except ApiProblem as error:
             if error.status == 403:
@@ -40,10 +40,10 @@ def copy_cluster() -> Live:
         except ClientError:
             missing.append(name)
         if after is None:
-            copies.append(joined(pages))
+            snapshots.append(merge_pages(pages))
     if missing:
         print(
             f"fofoca: no response from {', '.join(missing)}, so their jobs are missing from the snapshot",
             file=sys.stderr,
         )
-    return Live(taken_unix_s=taken_unix_s, states=states, missing=tuple(missing), nodes=tuple(copies))
+    return Live(taken_unix_s=taken_unix_s, states=states, missing=tuple(missing), nodes=tuple(snapshots))

@@ -10,16 +10,16 @@ import click
 
 from node.cli import exit_codes, output
 from node.cli.exit_codes import CommandError
-from node.cli.sim.agents_policy import leave_out_refused, read_settings, settings_option, usable
-from node.cli.sim.inputs import filter_option, fingerprint, strict_option, tell
+from node.cli.sim.agents_policy import applicable_settings, read_settings, record_rejected_jobs, settings_option
+from node.cli.sim.inputs import filter_option, fingerprint, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios, read_usage
-from node.cli.sim.progress import check_writable, counting
+from node.cli.sim.progress import check_writable, progress_counter
 
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster
     from sim.planning.sweep import Parameters, Work
 
-SHOWN = {
+SHOWN_METRICS = {
     "batch": ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness"),
     "nodes": ("refused", "allocated", "peak_allocated", "nodes_used"),
     "living": ("refused", "cpu_allocated", "memory_allocated", "oom_kills", "cpu_short", "cpu_used", "memory_used"),
@@ -100,25 +100,29 @@ def _plan(
     if (trace is None) == (pods is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
     inputs = list(range(resamples + 1))
-    shares = [_number("--nodes", text.removesuffix("%")) / 100 for text in _words(nodes)]
+    shares = [_number("--nodes", text.removesuffix("%")) / 100 for text in _split_list(nodes)]
     if trace is not None:
         if cluster is not None and processors is not None:
             raise CommandError(
                 "--processors cannot be combined with --cluster. To vary the size, use --nodes, such as --nodes "
                 "90%,100%."
             )
-        machines = _Machines(processors, cluster, shares, settings)
-        truths = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
-        return _batch(trace, mapping, _words(policies or "easy"), machines, truths, inputs, strong, strict)
+        machines = _ClusterSizes(processors, cluster, shares, settings)
+        clairvoyant_values = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
+        return _batch(
+            trace, mapping, _split_list(policies or "easy"), machines, clairvoyant_values, inputs, strong, strict
+        )
     if strong == "strong" or settings is not None:
         raise CommandError(f"{'--settings' if settings else '--filter'} can only be used with TRACE.")
     if cluster is None:
         raise CommandError("--pods requires --cluster.")
     assert pods is not None
-    return _node_wise(pods, cluster, mapping, _words(policies or "best-fit"), shares, overcommit, usage, inputs, strict)
+    return _node_wise(
+        pods, cluster, mapping, _split_list(policies or "best-fit"), shares, overcommit, usage, inputs, strict
+    )
 
 
-class _Machines(NamedTuple):
+class _ClusterSizes(NamedTuple):
     """What a batch trace is played on: so many processors, or these shares of a cluster's nodes."""
 
     processors: str | None
@@ -128,7 +132,7 @@ class _Machines(NamedTuple):
 
 
 def _batch(
-    trace: str, mapping: str | None, policies: list[str], on: _Machines, truths: list[bool],
+    trace: str, mapping: str | None, policies: list[str], on: _ClusterSizes, clairvoyant_values: list[bool],
     inputs: list[int], strong: str, strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
     from sim.planning.cluster import read_cluster
@@ -140,7 +144,7 @@ def _batch(
     for policy in policies:
         check_policy(policy)
     settings = read_settings(on.settings, policies)
-    sizes = [_whole("--processors", text) for text in _words(on.processors)] if on.processors else []
+    sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
     clusters: dict[int, Cluster] = {}
     if on.cluster is not None:
         clusters = {each.processors: each for each in map(read_cluster(on.cluster).scaled, on.shares)}
@@ -148,11 +152,11 @@ def _batch(
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping)
     sizes = sizes or [source.processors]
     if AGENTS in policies:
-        settings = usable(source, settings, source.bad, on_nodes=bool(clusters))
+        settings = applicable_settings(source, settings, source.bad, on_nodes=bool(clusters))
     trials = BatchInputs(source, settings)
     if AGENTS in policies:
-        leave_out_refused(trials.queue(0, clusters.get(max(sizes), max(sizes))), source, source.bad)
-    tell(source.bad, rows="jobs")
+        record_rejected_jobs(trials.queue(0, clusters.get(max(sizes), max(sizes))), source, source.bad)
+    print_findings(source.bad, rows="jobs")
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
@@ -161,7 +165,12 @@ def _batch(
         size: int = run["processors"]
         return trials.run(run["input"], clusters.get(size, size), run["policy"], run["clairvoyant"])
 
-    axes: dict[str, Sequence[Any]] = {"policy": policies, "processors": sizes, "clairvoyant": truths, "input": inputs}
+    axes: dict[str, Sequence[Any]] = {
+        "policy": policies,
+        "processors": sizes,
+        "clairvoyant": clairvoyant_values,
+        "input": inputs,
+    }
     contents = fingerprint(trace, mapping, on.cluster, on.settings)
     fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
     return "batch", grid({**fixed, **axes}), work, source.bad.assumed
@@ -180,16 +189,16 @@ def _node_wise(
 
     for policy in policies:
         check_policy(policy)
-    visits, said = read_tasks(pods, mapping, strict)
-    said_cluster = Findings(cluster)
-    trials, whole = NodeInputs(visits), read_cluster(cluster, said_cluster)
-    tell(said, said_cluster)
+    visits, findings = read_tasks(pods, mapping, strict)
+    cluster_findings = Findings(cluster)
+    trials, full_cluster = NodeInputs(visits), read_cluster(cluster, cluster_findings)
+    print_findings(findings, cluster_findings)
     ratios = {str(each): each for each in parse_ratios(overcommit)}
-    use, said_usage = read_usage(usage, 0)
-    assumed = [assumption for each in (said, said_cluster, *said_usage) for assumption in each.assumed]
+    use, usage_findings = read_usage(usage, 0)
+    assumed = [assumption for each in (findings, cluster_findings, *usage_findings) for assumption in each.assumed]
 
     def work(run: Parameters) -> Mapping[str, Any]:
-        specs = whole.scaled(run["nodes"]).specs
+        specs = full_cluster.scaled(run["nodes"]).specs
         return trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], use)
 
     fixed: dict[str, Sequence[Any]] = {
@@ -202,7 +211,7 @@ def _node_wise(
     return "living" if use or len(ratios) > 1 else "nodes", grid({**fixed, **axes}), work, assumed
 
 
-def _words(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     return [word.strip() for word in text.split(",") if word.strip()]
 
 
@@ -216,7 +225,7 @@ def _number(option: str, text: str) -> float:
     return value
 
 
-def _whole(option: str, text: str) -> int:
+def _integer(option: str, text: str) -> int:
     value = _number(option, text)
     if value != int(value):
         raise CommandError(f"{option}: {text!r} is not valid. Use comma-separated integers greater than 0.")
@@ -225,17 +234,17 @@ def _whole(option: str, text: str) -> int:
 
 def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool:
     """Run what is not in the file yet; return whether all of it is there now."""
-    from sim.planning.sweep import cut_broken_line, key, read_results, sweep, write_result
+    from sim.planning.sweep import key, read_results, sweep, truncate_partial_line, write_result
 
-    known = read_results(out)
-    cut_broken_line(out)
-    todo = [run for run in runs if key(run) not in known]
-    told = counting(len(runs), len(runs) - len(todo))
+    stored = read_results(out)
+    truncate_partial_line(out)
+    todo = [run for run in runs if key(run) not in stored]
+    advance = progress_counter(len(runs), len(runs) - len(todo))
     try:
         with open(out, "a", encoding="utf-8") as file:
             for run, figures in sweep(todo, work, processes):
                 write_result(file, run, figures)
-                told()
+                advance()
     except OSError as error:
         raise CommandError(f"--out: Cannot write {out}: {error.strerror}.") from None
     except KeyboardInterrupt:
@@ -246,8 +255,8 @@ def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool
 def _results(out: str, runs: Sequence[Parameters]) -> list[tuple[Parameters, Mapping[str, Any]]]:
     from sim.planning.sweep import key, read_results
 
-    known = read_results(out)
-    return [(run, known[key(run)]) for run in runs if key(run) in known]
+    stored = read_results(out)
+    return [(run, stored[key(run)]) for run in runs if key(run) in stored]
 
 
 def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -> None:
@@ -256,7 +265,7 @@ def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -
         return
     axes = [name for name in results[0][0] if len({str(run[name]) for run, _ in results}) > 1]
     rows = [
-        [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in SHOWN[kind])]
+        [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in SHOWN_METRICS[kind])]
         for run, figures in results
     ]
-    output.print_table([*(name.upper() for name in axes), *SHOWN[kind]], rows)
+    output.print_table([*(name.upper() for name in axes), *SHOWN_METRICS[kind]], rows)

@@ -13,7 +13,7 @@ from node.base.notation.quantities import parse_duration
 from node.cli import connect, output
 from node.cli.exit_codes import INTERRUPTED, CommandError
 from node.cli.sim import snapshot_client
-from node.cli.sim.inputs import tell
+from node.cli.sim.inputs import print_findings
 from node.cli.sim.progress import watching
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ SOON_S = 10.0
 @click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
 @click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Maximum time to simulate.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.asks_node
+@connect.connection_options
 def what_if(
     file: str | None, drains: tuple[str, ...], removed: tuple[str, ...], added: tuple[str, ...], types: tuple[str, ...],
     cluster: str | None, ratios: tuple[str, ...], job_files: tuple[str, ...], owner: str, horizon: str, as_json: bool,
@@ -69,7 +69,7 @@ def what_if(
     if types and not added:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
     named = {each.name: each for each in map(_node_type, types)}
-    copy = read_live(file) if file else snapshot_client.copy_cluster()
+    copy = read_live(file) if file else snapshot_client.fetch_snapshot()
     by_resource = _ratios(ratios)
     changes = machine.Changes(
         drain={
@@ -86,7 +86,7 @@ def what_if(
     horizon_s = parse_duration(horizon, "--horizon")
     with watching("what if", round(horizon_s)) as watch:
         comparison = machine.what_if(copy, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
-    assumed = list(machine.assumed(copy, changes))
+    assumed = list(machine.list_assumptions(copy, changes))
     for text in assumed:
         print(
             f"assumed: {text}" + ("; set --owner to change this" if text.startswith("the new jobs") else ""),
@@ -123,35 +123,35 @@ def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeT
     match = _ADD.fullmatch(text)
     if match is None:
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
-    known: dict[str, NodeType] = {each.name: each for each in map(_like, copy.nodes)}
+    known: dict[str, NodeType] = {each.name: each for each in map(_type_of_node, copy.nodes)}
     known |= {each.name: each for each in read_cluster(cluster).types} if cluster else {}
     known |= named
     if match[2] not in known:
-        there = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
+        hint = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
         raise CommandError(
-            f"--add: Unknown node type {match[2]!r}. {there} it with --node-type {match[2]}:cpu=64,memory=256G."
+            f"--add: Unknown node type {match[2]!r}. {hint} it with --node-type {match[2]}:cpu=64,memory=256G."
         )
     return Addition(int(match[1]), known[match[2]])
 
 
-def _like(node: Any) -> NodeType:
+def _type_of_node(node: Any) -> NodeType:
     from sim.planning.cluster import NodeType
 
-    has, labels = node.report.allocatable, dict(node.report.labels)
-    return NodeType(node.node, f"{has.cpu_milli}m", has.memory_bytes, labels=labels)
+    allocatable, labels = node.report.allocatable, dict(node.report.labels)
+    return NodeType(node.node, f"{allocatable.cpu_milli}m", allocatable.memory_bytes, labels=labels)
 
 
 def _node_type(text: str) -> NodeType:
-    from sim.planning.cluster import parse_node_type, tell_doubts
+    from sim.planning.cluster import parse_node_type, warn_about_node_sizes
     from sim.text_files import Findings
 
-    said = Findings("--node-type")
+    findings = Findings("--node-type")
     try:
         parsed = parse_node_type(text)
     except ValueError as error:
         raise CommandError(f"--node-type {text!r}: {error}") from None
-    tell_doubts([parsed], said)
-    tell(said)
+    warn_about_node_sizes([parsed], findings)
+    print_findings(findings)
     return parsed
 
 
@@ -211,7 +211,7 @@ def _print_moved(then: Future, horizon_s: float) -> None:
         print(f"\n{len(then.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
         rows = [
             [each.task, each.name, each.owner, each.was, each.now or "-",
-             _when(each.in_s) if each.now else "lost" if each.lost else _not_started(then, horizon_s)]
+             _format_delay(each.in_s) if each.now else "lost" if each.lost else _not_started(then, horizon_s)]
             for each in sorted(then.moved, key=lambda each: bool(each.now))
         ]  # fmt: skip
         _table(["TASK", "NAME", "OWNER", "OLD NODE", "NEW NODE", "RESTARTS"], rows)
@@ -227,8 +227,8 @@ def _print_waits(comparison: Comparison, horizon_s: float) -> None:
                 each.name,
                 each.owner,
                 each.waiting,
-                _span(before[each.job], comparison.now, horizon_s),
-                _span(each, comparison.then, horizon_s),
+                _format_start_range(before[each.job], comparison.now, horizon_s),
+                _format_start_range(each, comparison.then, horizon_s),
                 ",".join(each.nodes[:4]),
             ]
             for each in comparison.then.waits
@@ -240,7 +240,7 @@ def _print_new(then: Future, horizon_s: float) -> None:
     if then.new_jobs:
         print("\nThe new jobs would start:")
         rows = [
-            [each.name, each.waiting, each.started, _span(each, then, horizon_s), _places(each)]
+            [each.name, each.waiting, each.started, _format_start_range(each, then, horizon_s), _format_nodes(each)]
             for each in then.new_jobs
         ]
         _table(["NAME", "TASKS", "PLACED", "START", "ON"], rows)
@@ -273,7 +273,7 @@ def _change(now: Load | None, then: Load | None, field: str) -> str:
     return before if before == after else f"{before} -> {after}"
 
 
-def _places(wait: Wait) -> str:
+def _format_nodes(wait: Wait) -> str:
     return ",".join(wait.nodes[:4]) + (" ..." if len(wait.nodes) > 4 else "")
 
 
@@ -284,17 +284,17 @@ def _not_started(future: Future, horizon_s: float) -> str:
     return f"after {output.duration(future.until_s)}" if future.until_s >= horizon_s else "never"
 
 
-def _span(wait: Wait, future: Future, horizon_s: float) -> str:
+def _format_start_range(wait: Wait, future: Future, horizon_s: float) -> str:
     if wait.first_s is None:
         return _not_started(future, horizon_s)
-    first = _when(wait.first_s)
+    first = _format_delay(wait.first_s)
     if wait.last_s is None:
         return f"{first}, {wait.started} of {wait.waiting}"
-    last = _when(wait.last_s)
+    last = _format_delay(wait.last_s)
     return first if first == last else f"{first} - {last}"
 
 
-def _when(in_s: float | None) -> str:
+def _format_delay(in_s: float | None) -> str:
     if in_s is None:
         return "never"
     return "immediately" if in_s < SOON_S else f"in {output.duration(in_s)}"

@@ -86,28 +86,28 @@ def world(
 
     if nodes is not None and homes is not None and homes > nodes:
         raise CommandError(f"--homes: {homes} is not valid. The value must not exceed --nodes ({nodes}).")
-    tried = broken = 0
+    tried = failed = 0
     try:
         for each in range(seed, seed + seeds):
             result = run_world(each, nodes, homes, jobs, gossip=gossip, traced=trace)
             tried += 1
-            broken += not result.passed
+            failed += not result.passed
             if seeds > 1 and sys.stderr.isatty():
-                replace_line(f"{tried} of {seeds}, {broken} broken")
+                replace_line(f"{tried} of {seeds}, {failed} broken")
             if seeds == 1 or not result.passed:
                 print(format_world(result), flush=True)
                 if shrinks and not result.passed:
                     print(format_shrunk(shrink(result)), flush=True)
     except KeyboardInterrupt:
-        _tell(tried, seed, broken)
+        _print_summary(tried, seed, failed)
         raise CommandError(f"The simulation was interrupted after {tried} of {seeds} seeds.", INTERRUPTED) from None
     if seeds > 1:
-        _tell(tried, seed, broken)
-    if broken:
+        _print_summary(tried, seed, failed)
+    if failed:
         raise click.exceptions.Exit(TASK_FAILED)
 
 
-def _tell(tried: int, seed: int, broken: int) -> None:
+def _print_summary(tried: int, seed: int, failed: int) -> None:
     if sys.stderr.isatty():
         replace_line("")
-    print(f"{tried} seeds starting at {seed}: {broken or 'none'} violated a guarantee", flush=True)
+    print(f"{tried} seeds starting at {seed}: {failed or 'none'} violated a guarantee", flush=True)

@@ -20,7 +20,7 @@ from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, SYSTEMD_HALT, ContainerSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.limits import cpu_limit_milli_min
-from scheduler.model.spec.networking import GATEWAY
+from scheduler.model.spec.networking import HOST_GATEWAY
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
 from scheduler.model.task import Allocation, Result
 from scheduler.overcommit.relief import kernel_score
@@ -28,14 +28,14 @@ from scheduler.overcommit.relief import kernel_score
 TMPFS_SHARE_MAX = 2
 """A container's temporary files in memory are charged to it; they may fill one part in this many of its memory."""
 
-KEEP_ROOM = ("/bin/sleep", "infinity")
+PLACEHOLDER_COMMAND = ("/bin/sleep", "infinity")
 """The command of a gang's members that only reserve room for the script on the first node. Their PATH is the user's."""
 
-UNBOUND = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
+NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 """Open MPI binds tasks to a node's first cores, those of every job to the same ones, unless told otherwise."""
 
 ALLOCATION = "allocation"
-LEASE_PASSED = "its lease expired without a response from its home node"
+LEASE_EXPIRED = "its lease expired without a response from its home node"
 NO_MEMORY = "killed because its node ran out of memory, although it used no more than it requested"
 
 
@@ -43,7 +43,7 @@ class NoCommand(ImageError):
     """Neither the job nor its image says what to run; no other node could tell either."""
 
 
-class Offered(msgspec.Struct, frozen=True):
+class OfferedResources(msgspec.Struct, frozen=True):
     """What a node has for tasks. `memory_once`: it promises no memory to two of them."""
 
     cpu_milli: int
@@ -56,7 +56,7 @@ def container_spec(
     settings: RuntimeSettings,
     *,
     node: str,
-    offered: Offered,
+    offered: OfferedResources,
     image: ImageStack | None,
     user_base: int,
     cluster: str = "",
@@ -70,7 +70,7 @@ def container_spec(
     spec = allocation.spec
     user = image.user(spec.security.user) if image is not None else None
     config = image.config if image is not None else EMPTY
-    limits = usual_limits(spec, settings, offered)
+    limits = base_limits(spec, settings, offered)
     argv, first = _argv(allocation, image), image is not None and not spec.has_init
     systemd = image is not None and first and (spec.life.systemd or image.is_systemd(argv[0]))
     stop_signal = spec.life.stop_signal or (image.stop_signal if image is not None else "")
@@ -120,7 +120,7 @@ def _hostname(allocation: Allocation) -> str:
 
 def _host(text: str) -> tuple[str, str]:
     name, _, address = text.partition("=")
-    return name, "" if address == GATEWAY else address
+    return name, "" if address == HOST_GATEWAY else address
 
 
 def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
@@ -129,11 +129,11 @@ def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
 
 
 def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
-    written = dict(spec.labels).get(ALLOCATION) if spec is not None else None
-    return None if written is None else msgspec.msgpack.decode(b64decode(written), type=Allocation)
+    encoded = dict(spec.labels).get(ALLOCATION) if spec is not None else None
+    return None if encoded is None else msgspec.msgpack.decode(b64decode(encoded), type=Allocation)
 
 
-def usual_limits(spec: JobSpec, settings: RuntimeSettings, offered: Offered) -> dict[str, Any]:
+def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResources) -> dict[str, Any]:
     """Return the limits that every container has, by the fields of ContainerSpec."""
     cpu_limit_milli = spec.limit.cpu_milli or max(offered.cpu_milli, spec.request.cpu_milli)
     return {
@@ -145,16 +145,16 @@ def usual_limits(spec: JobSpec, settings: RuntimeSettings, offered: Offered) -> 
     }
 
 
-def _oom_score(spec: JobSpec, offered: Offered) -> int:
-    asked_bytes = spec.request.memory_bytes
-    keeps = spec.limit.memory_bytes <= asked_bytes and (offered.memory_once or spec.limits.guaranteed)
-    return kernel_score(asked_bytes, offered.memory_bytes, keeps=keeps)
+def _oom_score(spec: JobSpec, offered: OfferedResources) -> int:
+    requested_bytes = spec.request.memory_bytes
+    keeps = spec.limit.memory_bytes <= requested_bytes and (offered.memory_once or spec.limits.guaranteed)
+    return kernel_score(requested_bytes, offered.memory_bytes, within_request=keeps)
 
 
 def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
     """Return how many processes and threads a job may have, its operator's setting aside."""
-    of_user = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000) if spec.user is not None else 0
-    return max(settings.pids_max, of_user)
+    host_user_limit = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000) if spec.user is not None else 0
+    return max(settings.pids_max, host_user_limit)
 
 
 def runs_script(allocation: Allocation) -> bool:
@@ -164,8 +164,8 @@ def runs_script(allocation: Allocation) -> bool:
 
 def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
     spec = allocation.spec
-    if spec.script is not None and spec.script.is_written:
-        return (SCRIPT, *spec.script.arguments) if runs_script(allocation) else KEEP_ROOM
+    if spec.script is not None and spec.script.has_text:
+        return (SCRIPT, *spec.script.arguments) if runs_script(allocation) else PLACEHOLDER_COMMAND
     if spec.argv:
         return spec.argv
     if image is None:
@@ -180,7 +180,7 @@ def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
 
 def _directory(spec: JobSpec) -> str:
     """Return where a job's command is to run. A script without a user of the hosts has its own folder nowhere."""
-    return spec.script.directory if spec.script is not None and not spec.script.is_written else ""
+    return spec.script.directory if spec.script is not None and not spec.script.has_text else ""
 
 
 def _environment(
@@ -192,14 +192,14 @@ def _environment(
     But for a script: it may come with the whole environment of another job, in which it was submitted.
     """
     account = allocation.spec.user
-    of_task = {
+    task_variables = {
         "FOFOCA_JOB_ID": str(allocation.id.job),
         "FOFOCA_TASK_INDEX": str(allocation.id.index),
         "FOFOCA_ATTEMPT": str(allocation.id.attempt),
         "FOFOCA_NODE": node,
         **_gang_environment(allocation),
     }
-    known = {
+    defaults = {
         "PATH": DEFAULT_PATH,
         **({"HOSTNAME": _hostname(allocation)} if user is not None else {}),
         **({"HOME": user.home} if user is not None else {}),
@@ -207,12 +207,12 @@ def _environment(
         **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (the job's own)
         **dict(config.variables),
         **(_account_environment(account) if account is not None else {}),
-        **(UNBOUND if allocation.spec.script is not None and not _has_own_cores(allocation.spec) else {}),
-        **of_task,
+        **(NO_MPI_BINDING if allocation.spec.script is not None and not _has_own_cores(allocation.spec) else {}),
+        **task_variables,
     }
     variables = slurm_variables(allocation, node, cluster, cores)
-    last = {**of_task, **variables} if variables else {}
-    return tuple({**known, **dict(allocation.spec.env), **last}.items())
+    overrides = {**task_variables, **variables} if variables else {}
+    return tuple({**defaults, **dict(allocation.spec.env), **overrides}.items())
 
 
 def _has_own_cores(spec: JobSpec) -> bool:
@@ -245,15 +245,15 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     One stopped by its lease has none of its own; nor has one that was killed for what others took: that is its node's
     fault, and homes of the first release know no other way to be told so.
     """
-    hurt = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
-    innocent = hurt and not _took_more(exit_, spec)
-    own = not exit_.lease_expired and not innocent
+    oom_victim = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
+    innocent = oom_victim and not _exceeded_request(exit_, spec)
+    has_exit_code = not exit_.lease_expired and not innocent
     return Result(
-        exit_code=exit_.exit_code if own else None,
-        signal=exit_.signal if own else None,
-        oom_killed=exit_.oom_killed or (hurt and not innocent),
+        exit_code=exit_.exit_code if has_exit_code else None,
+        signal=exit_.signal if has_exit_code else None,
+        oom_killed=exit_.oom_killed or (oom_victim and not innocent),
         timed_out=exit_.timed_out,
-        error=LEASE_PASSED if exit_.lease_expired else NO_MEMORY if innocent else exit_.error,
+        error=LEASE_EXPIRED if exit_.lease_expired else NO_MEMORY if innocent else exit_.error,
         memory_peak_bytes=exit_.memory_peak_bytes,
         cpu_ns=exit_.cpu_ns,
         started_unix_s=exit_.started_unix_s or 0.0,
@@ -263,7 +263,7 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     )
 
 
-def _took_more(exit_: Exit, spec: JobSpec) -> bool:
+def _exceeded_request(exit_: Exit, spec: JobSpec) -> bool:
     """Whether a task had more memory than it asked for, as far as it may; files that it read count with the rest."""
-    asked_bytes = spec.request.memory_bytes
-    return spec.limit.memory_bytes > asked_bytes and exit_.memory_peak_bytes > asked_bytes
+    requested_bytes = spec.request.memory_bytes
+    return spec.limit.memory_bytes > requested_bytes and exit_.memory_peak_bytes > requested_bytes

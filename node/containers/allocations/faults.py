@@ -8,26 +8,26 @@ from __future__ import annotations
 import errno
 
 from node.base.errors import Busy, DiskFull, NodeError, PeerError, VolumeUnavailable
-from node.base.host.accounts import OtherAccount
-from node.base.host.devices.device_instances import NoneFree
+from node.base.host.accounts import AccountMismatch
+from node.base.host.devices.device_instances import DevicesUnavailable
 from node.base.host.errors import HostError
 from node.base.host.mounts.mount_calls import MountError
 from node.base.host.user_ranges import RangeTaken
-from node.containers.images.errors import FetchInterrupted, ImageOutOfReach
-from node.containers.network.bridges import NetworkError, NetworkGone, NothingFree, RulesRefused
+from node.containers.images.errors import FetchInterrupted, ImageUnreachable
+from node.containers.network.bridges import NetworkError, NetworkMissing, PoolExhausted, RulesRefused
 from node.containers.runtime.errors import ContainerError
 
-EXPECTED = (ContainerError, NodeError, NetworkError, MountError, HostError, OSError)
+EXPECTED_ERRORS = (ContainerError, NodeError, NetworkError, MountError, HostError, OSError)
 """What may go wrong with one container on a sound node; said to its user."""
-_LACKING = (
-    ImageOutOfReach,
+_NODE_ERRORS = (
+    ImageUnreachable,
     FetchInterrupted,
     DiskFull,
     Busy,
-    NetworkGone,
-    NothingFree,
-    NoneFree,
-    OtherAccount,
+    NetworkMissing,
+    PoolExhausted,
+    DevicesUnavailable,
+    AccountMismatch,
     PeerError,
     RangeTaken,
     RulesRefused,
@@ -39,9 +39,9 @@ _ERRNOS = frozenset(
 """What a host says when its disk, its memory or its tables are full or broken."""
 
 
-def is_nodes_fault(error: BaseException | None) -> bool:
+def is_node_fault(error: BaseException | None) -> bool:
     while error is not None:
-        if isinstance(error, _LACKING) or (isinstance(error, OSError) and error.errno in _ERRNOS):
+        if isinstance(error, _NODE_ERRORS) or (isinstance(error, OSError) and error.errno in _ERRNOS):
             return True
         error = error.__cause__
     return False

@@ -18,14 +18,14 @@ from node.base.keyed_locks import KeyedLocks
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.actions import FreezeContainer, ThawContainer
-from scheduler.model.condition import OWN_NEED
+from scheduler.model.condition import NODE_PRESSURE
 from scheduler.model.events import ContainerEvent, ContainerFrozen, ContainerThawed
 from scheduler.model.task import AllocationId
 
 log = logs.get("freezer")
 
 THAW_RETRY_S = 1.0
-_TROUBLE = (ContainerError, CgroupError, OSError)
+_FREEZE_ERRORS = (ContainerError, CgroupError, OSError)
 
 
 class Freezer:
@@ -44,7 +44,7 @@ class Freezer:
         self._runtime = runtime
         self._post = post
         self._live = live
-        self._frozen = frozen
+        self._on_frozen = frozen
         self._nursery = nursery
         self._preempted: dict[AllocationId, int] = {}
         self._locks = KeyedLocks()
@@ -58,9 +58,11 @@ class Freezer:
         async with self._locks.acquire(container):
             job = self._preempted.get(AllocationId.parse(container))
             if job is not None:
-                whom = f"to preempt it for job {job}" if job != OWN_NEED else "because its node is low on resources"
+                cause = (
+                    f"to preempt it for job {job}" if job != NODE_PRESSURE else "because its node is low on resources"
+                )
                 raise CallerError(
-                    f"Container {container} was frozen {whom}. It resumes automatically when its CPU is free."
+                    f"Container {container} was frozen {cause}. It resumes automatically when its CPU is free."
                 )
             try:
                 await (self._runtime.freeze(container) if frozen else self._runtime.thaw(container))
@@ -68,7 +70,7 @@ class Freezer:
                 raise NotFound(str(error)) from None
             except ContainerError as error:
                 raise CallerError(str(error)) from None
-            self._frozen(container, frozen)
+            self._on_frozen(container, frozen)
         log.info("frozen" if frozen else "thawed", container=container)
 
     def perform(self, action: FreezeContainer | ThawContainer) -> None:
@@ -81,22 +83,22 @@ class Freezer:
         name = str(action.id)
         self._preempted = {id: job for id, job in self._preempted.items() if self._live(id)}
         async with self._locks.acquire(name):
-            why = await self._why_not(name, action)
-            if why:
-                log.warning("cannot freeze a container for preemption", container=name, job=action.job, why=why)
+            reason = await self._try_freeze(name, action)
+            if reason:
+                log.warning("cannot freeze a container for preemption", container=name, job=action.job, why=reason)
             else:
                 log.info("frozen for preemption", container=name, job=action.job)
-                self._frozen(name, True)
-        self._post(ContainerFrozen(action.id, why))
+                self._on_frozen(name, True)
+        self._post(ContainerFrozen(action.id, reason))
 
-    async def _why_not(self, name: str, action: FreezeContainer) -> str:
+    async def _try_freeze(self, name: str, action: FreezeContainer) -> str:
         """Freeze a container; return the reason if that is impossible."""
-        if not action.again and self._runtime.is_frozen(name):
+        if not action.recovering and self._runtime.is_frozen(name):
             return "its owner froze it"
         self._preempted[action.id] = action.job
         try:
             await self._runtime.freeze(name)
-        except _TROUBLE as error:
+        except _FREEZE_ERRORS as error:
             del self._preempted[action.id]
             return str(error)
         return ""
@@ -109,10 +111,10 @@ class Freezer:
                 try:
                     await self._runtime.thaw(name)
                     break
-                except _TROUBLE as error:
+                except _FREEZE_ERRORS as error:
                     log.warning("cannot thaw a container, retrying", container=name, why=str(error))
                     await trio.sleep(THAW_RETRY_S)
             self._preempted.pop(id, None)
-            self._frozen(name, False)
+            self._on_frozen(name, False)
         log.info("resumed after preemption", container=name)
         self._post(ContainerThawed(id))

@@ -24,12 +24,12 @@ from node.base.errors import NodeError
 from node.containers.allocations.container_spec import (
     NoCommand,
     allocation_of,
+    base_limits,
     container_spec,
     labels_of,
     result,
-    usual_limits,
 )
-from node.containers.allocations.faults import EXPECTED, is_nodes_fault
+from node.containers.allocations.faults import EXPECTED_ERRORS, is_node_fault
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
@@ -38,14 +38,14 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.slurm_variables import has_all_gpus
 from node.containers.allocations.task_logs.last_lines import last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
-from node.containers.images.errors import ImageOutOfReach
+from node.containers.images.errors import ImageUnreachable
 from node.containers.images.reference import split_stack
 from node.containers.images.stack import ImageStack
 from node.containers.network import repair
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
-from node.containers.runtime.protocol import Exit, Recovered
-from node.containers.runtime.spec import ContainerSpec, reduced
-from scheduler.executor.task_health import check_of, takes_images_check
+from node.containers.runtime.protocol import Exit, RecoveredContainer
+from node.containers.runtime.spec import ContainerSpec, without_unsupported
+from scheduler.executor.task_health import effective_check, uses_image_check
 from scheduler.model.condition import HealthState
 from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
 from scheduler.model.job import JobSpec
@@ -58,7 +58,7 @@ log = logs.get("allocations")
 STARTS_AT_ONCE_MAX = 8
 REMOVE_RETRY_S = 30.0
 PAUSED_S = 1.0
-FETCH_TELL_S = 1.0
+FETCH_REPORT_INTERVAL_S = 1.0
 NOT_FOUND = 127
 """A shell's exit code for a command that does not exist. It counts as the job's result, so no other node tries it."""
 
@@ -66,14 +66,14 @@ HOST_RESTARTED = "the host was restarted"
 
 
 @dataclass(slots=True)
-class _Live:
+class _LiveContainer:
     """A container between StartContainer, or what was said before it, and its end.
 
     `ordered`: the ledger knows it; before then its command does not run, and nobody hears of it.
     """
 
     allocation: Allocation
-    ordered: trio.Event = field(default_factory=trio.Event)
+    committed: trio.Event = field(default_factory=trio.Event)
     fetching: trio.CancelScope = field(default_factory=trio.CancelScope)
     watching: trio.CancelScope = field(default_factory=trio.CancelScope)
     started: bool = False
@@ -87,11 +87,11 @@ class AllocationRunner:
         self._nursery = nursery
         self._starting = trio.CapacityLimiter(STARTS_AT_ONCE_MAX)
         self._post = post
-        self._live: dict[AllocationId, _Live] = {}
-        self._over: set[AllocationId] = set()
+        self._live: dict[AllocationId, _LiveContainer] = {}
+        self._exited: set[AllocationId] = set()
         """Those that have ended, until they are removed: what was decided before that was heard starts none again."""
-        self._containers: Sequence[Recovered] | None = None
-        self._recovered: dict[AllocationId, Recovered] = {}
+        self._containers: Sequence[RecoveredContainer] | None = None
+        self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
         self._removing: set[str] = set()
         self.logs = LogReader(services.runtime, services.output, self._running)
@@ -104,14 +104,14 @@ class AllocationRunner:
         """A task has left its range; `start` follows, and finds it running."""
         self._recovered[AllocationId.parse(spec.name)] = self._services.runtime.adopt(spec.name)
 
-    async def find(self) -> Sequence[Allocation]:
+    async def find_allocations(self) -> Sequence[Allocation]:
         """After a restart, first of all: return the allocations whose containers run, or ran and are still here.
 
         The ledger should know them all; where it was lost, they know themselves.
         """
         self._containers = await self._services.runtime.recover()
-        made_for = (allocation_of(container.spec) for container in self._containers if _was_seen_running(container))
-        return [allocation for allocation in made_for if allocation is not None]
+        allocations = (allocation_of(container.spec) for container in self._containers if _was_seen_running(container))
+        return [allocation for allocation in allocations if allocation is not None]
 
     async def recover(self, held: Iterable[Allocation], *, restarted: bool = False) -> None:
         """After a restart: bring every allocation the machine holds and every container found into agreement.
@@ -122,7 +122,7 @@ class AllocationRunner:
         """
         wanted = {str(allocation.id): allocation for allocation in held}
         if self._containers is None:
-            await self.find()
+            await self.find_allocations()
         for container in self._containers or ():
             if container.name in wanted:
                 self._recovered[wanted[container.name].id] = container
@@ -136,43 +136,43 @@ class AllocationRunner:
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():
             if restarted and not _was_seen_running(self._recovered.get(allocation.id)):
-                self._lose(allocation)
+                self._report_lost(allocation)
             # One that may run under a lease only, and does not run, is started when there is a lease again.
             elif allocation.id in self._recovered or not allocation.single:
                 self.start(allocation)
 
-    def _lose(self, allocation: Allocation) -> None:
+    def _report_lost(self, allocation: Allocation) -> None:
         self._recovered.pop(allocation.id, None)
-        self._use(allocation)
+        self._hold_images(allocation)
         self._services.grants.forget(str(allocation.id))
-        self._tell_end(allocation.id, Result(error=HOST_RESTARTED))
+        self._report_exit(allocation.id, Result(error=HOST_RESTARTED))
 
-    def _tell_end(self, id: AllocationId, how: Result) -> None:
-        self._over.add(id)
-        self._post(ContainerEnded(id, how))
+    def _report_exit(self, id: AllocationId, outcome: Result) -> None:
+        self._exited.add(id)
+        self._post(ContainerEnded(id, outcome))
 
-    def expect(self, allocation: Allocation) -> None:
+    def prepare_early(self, allocation: Allocation) -> None:
         """Set up the container in the background, all but its command: `start` follows, or the end of this agent, and
         the next one removes it. Not where others that may start wait for the container that it would take."""
         if not allocation.spec.shares_containers:
-            self._begin(allocation)
+            self._ensure_live(allocation)
 
     def start(self, allocation: Allocation, lease_until_s: float | None = None) -> None:
         """Set up and start the container in the background. A second call for the same id renews its lease at most."""
-        live = self._begin(allocation)
+        live = self._ensure_live(allocation)
         if live is None:
             log.info("not restarting an allocation that has exited", allocation=str(allocation.id))
             return
         if lease_until_s is not None:
             self.renew(allocation.id, lease_until_s)
-        if not live.ordered.is_set():
+        if not live.committed.is_set():
             self._services.output.forget(str(allocation.id))
-            live.ordered.set()
+            live.committed.set()
 
-    def _begin(self, allocation: Allocation) -> _Live | None:
+    def _ensure_live(self, allocation: Allocation) -> _LiveContainer | None:
         live = self._live.get(allocation.id)
-        if live is None and allocation.id not in self._over:
-            live = self._live[allocation.id] = _Live(allocation)
+        if live is None and allocation.id not in self._exited:
+            live = self._live[allocation.id] = _LiveContainer(allocation)
             self._nursery.start_soon(self._run, live)
         return live
 
@@ -184,26 +184,26 @@ class AllocationRunner:
             if live.started:
                 self._nursery.start_soon(self._renew, live)
 
-    async def _renew(self, live: _Live) -> None:
+    async def _renew(self, live: _LiveContainer) -> None:
         try:
-            await self._lease(live)
+            await self._send_lease(live)
         except (UnknownContainerError, OSError) as error:
             log.warning("cannot renew a lease", allocation=str(live.allocation.id), why=str(error))
 
-    async def _lease(self, live: _Live) -> None:
+    async def _send_lease(self, live: _LiveContainer) -> None:
         """Tell the supervisor; if this process was paused meanwhile, tell it again with what is left. Raises OSError:
         what has no lease yet must not start."""
-        told_s = -math.inf
-        while live.lease_until_s is not None and trio.current_time() - told_s > PAUSED_S:
-            told_s = trio.current_time()
-            await self._services.runtime.set_lease(str(live.allocation.id), max(0.0, live.lease_until_s - told_s))
+        sent_s = -math.inf
+        while live.lease_until_s is not None and trio.current_time() - sent_s > PAUSED_S:
+            sent_s = trio.current_time()
+            await self._services.runtime.set_lease(str(live.allocation.id), max(0.0, live.lease_until_s - sent_s))
 
-    def stop(self, id: AllocationId, grace_s: float, why: str) -> None:
+    def stop(self, id: AllocationId, grace_s: float, reason: str) -> None:
         """End the container; ContainerEnded follows, at once when there is none."""
         live = self._live.get(id)
-        log.info("stopping", allocation=str(id), why=why)
+        log.info("stopping", allocation=str(id), why=reason)
         if live is None:
-            self._tell_end(id, Result(error="the node has no container for this allocation"))
+            self._report_exit(id, Result(error="the node has no container for this allocation"))
             return
         live.stop_grace_s = grace_s
         live.fetching.cancel()
@@ -213,37 +213,37 @@ class AllocationRunner:
 
     def remove(self, id: AllocationId) -> None:
         """Remove what is left of an ended container, in the background; its output is kept."""
-        self._over.discard(id)
+        self._exited.discard(id)
         self._remove_soon(str(id))
 
     def _running(self, id: AllocationId) -> JobSpec | None:
         live = self._live.get(id)
         return live.allocation.spec if live is not None else None
 
-    async def _run(self, live: _Live) -> None:
+    async def _run(self, live: _LiveContainer) -> None:
         id = live.allocation.id
         try:
-            ended = result(await self._live_through(live), live.allocation.spec)
+            ended = result(await self._run_to_exit(live), live.allocation.spec)
         except NoCommand as error:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
-        except EXPECTED as error:
-            ended = Result(error=str(getattr(error, "reason", error)), unfit=is_nodes_fault(error))
+        except EXPECTED_ERRORS as error:
+            ended = Result(error=str(getattr(error, "reason", error)), unfit=is_node_fault(error))
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
             ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
-        await live.ordered.wait()
+        await live.committed.wait()
         if not ended.success and live.stop_grace_s is None:
             ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
         live.watching.cancel()
-        self._over.add(id)
+        self._exited.add(id)
         del self._live[id]
         self.logs.forget(id)
         self.conditions.forget(id)
         self._services.grants.forget(str(id))
         if self._services.network is not None:
-            self._services.network.ended(str(id))
+            self._services.network.release_exited(str(id))
         await self._services.limiter.ended(str(id))
-        await self._services.devices.give_back(str(id))
+        await self._services.devices.release(str(id))
         if ended.error:
             log.warning("cannot run an allocation", allocation=str(id), why=ended.error)
         self._post(ContainerEnded(id, ended))
@@ -254,7 +254,7 @@ class AllocationRunner:
         except (UnknownContainerError, OSError):  # it was never set up, or its disk is gone
             return ""
 
-    async def _live_through(self, live: _Live) -> Exit:
+    async def _run_to_exit(self, live: _LiveContainer) -> Exit:
         recovered = self._recovered.pop(live.allocation.id, None)
         if recovered is not None and recovered.exit is not None and recovered.exit.started_unix_s is None:
             await self._services.runtime.remove(recovered.name)  # the former agent ended in the middle of its set-up
@@ -262,84 +262,84 @@ class AllocationRunner:
         if recovered is None:
             await self._set_up(live)
         else:
-            self._use(live.allocation)
+            self._hold_images(live.allocation)
             await self._take_over(live.allocation, recovered)
         if recovered is not None and recovered.exit is not None:
             return recovered.exit
         return await self._watch(live, recovered)
 
-    async def _take_over(self, allocation: Allocation, container: Recovered) -> None:
+    async def _take_over(self, allocation: Allocation, container: RecoveredContainer) -> None:
         """A former agent may have ended in the middle of a change, so the limits of the allocation are set again."""
         if not container.running or container.spec is None:
             return
         await self._services.limiter.started(container.spec, allocation.spec.limits)
-        if why := await self._change(allocation):
-            log.warning("cannot apply a job's limits to its container", container=container.name, why=why)
+        if reason := await self._change(allocation):
+            log.warning("cannot apply a job's limits to its container", container=container.name, why=reason)
 
     def change(self, allocation: Allocation, revision: int) -> None:
         """Give a running container its changed job's limits, in the background; ContainerUpdated tells how it went."""
-        self._nursery.start_soon(self._change_and_tell, allocation, revision)
+        self._nursery.start_soon(self._change_and_report, allocation, revision)
 
-    async def _change_and_tell(self, allocation: Allocation, revision: int) -> None:
-        why = await self._change(allocation)
-        if not why:
-            self._check_anew(allocation)
-        self._post(ContainerUpdated(allocation.id, revision, why))
+    async def _change_and_report(self, allocation: Allocation, revision: int) -> None:
+        reason = await self._change(allocation)
+        if not reason:
+            self._restart_checks(allocation)
+        self._post(ContainerUpdated(allocation.id, revision, reason))
 
-    def _check_anew(self, allocation: Allocation) -> None:
+    def _restart_checks(self, allocation: Allocation) -> None:
         live = self._live.get(allocation.id)
         if live is None or live.allocation.spec.life.health == allocation.spec.life.health:
             return
         live.watching.cancel()
         live.allocation, live.watching = allocation, trio.CancelScope()
-        self.conditions.set(allocation.id, health=HealthState.NONE, why="", of_image=False)
-        self._begin_checks(live)
+        self.conditions.set(allocation.id, health=HealthState.NONE, why="", uses_image_check=False)
+        self._start_checks(live)
 
     async def _change(self, allocation: Allocation) -> str:
         """Return what is wrong, if anything; then the former limits hold."""
-        services, now = self._services, self._services.limiter.spec(str(allocation.id))
-        if now is None:
+        services, current = self._services, self._services.limiter.spec(str(allocation.id))
+        if current is None:
             return "it is not running"
-        usual = usual_limits(allocation.spec, services.settings, services.offered)
+        limits = base_limits(allocation.spec, services.settings, services.offered)
         try:
-            spec = replace(now, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **usual)
-            await services.limiter.change(reduced(spec, services.runtime.features), allocation.spec.limits)
-        except EXPECTED as error:
+            spec = replace(current, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **limits)
+            await services.limiter.change(without_unsupported(spec, services.runtime.features), allocation.spec.limits)
+        except EXPECTED_ERRORS as error:
             return str(getattr(error, "reason", error))
         except Exception as bug:
             log.exception("cannot change a container's limits", allocation=str(allocation.id))
             return f"internal error in the node's agent ({type(bug).__name__}, see its log)"
         return ""
 
-    async def _watch(self, live: _Live, container: Recovered | None) -> Exit:
+    async def _watch(self, live: _LiveContainer, container: RecoveredContainer | None) -> Exit:
         id, started_unix_s = live.allocation.id, (container and container.started_unix_s) or time.time()
         live.started = True
         await self._renew(live)
         network = self._services.network
-        reach = network.endpoint_of(str(id)) if network is not None else NO_ENDPOINT
-        where = msgspec.structs.replace(reach, host=self._services.address)
-        self._begin_checks(live, new=container is None)
-        self._post(ContainerStarted(id, started_unix_s, where))
+        local_endpoint = network.endpoint_of(str(id)) if network is not None else NO_ENDPOINT
+        endpoint = msgspec.structs.replace(local_endpoint, host=self._services.address)
+        self._start_checks(live, new=container is None)
+        self._post(ContainerStarted(id, started_unix_s, endpoint))
         if live.stop_grace_s is not None:
             await self._stop(str(id), live.stop_grace_s)
         if container is not None:
             self.conditions.set(id, frozen=self._services.runtime.is_frozen(str(id)))
         return await self._services.runtime.wait(str(id))
 
-    def _begin_checks(self, live: _Live, *, new: bool = False) -> None:
+    def _start_checks(self, live: _LiveContainer, *, new: bool = False) -> None:
         """That its image has a check is told at once: nobody else knows, and would take the task for well."""
         id, spec = live.allocation.id, live.allocation.spec
-        images = self._images.get(str(id)) if takes_images_check(spec) else None
-        of_image = self._services.images.stack(images).config.health if images else None
-        if of_image is not None:
-            self.conditions.set(id, health=HealthState.STARTING, of_image=True)
-        if (asked := check_of(spec, of_image)) is not None:
-            self._nursery.start_soon(self._watch_health, live, asked)
+        images = self._images.get(str(id)) if uses_image_check(spec) else None
+        image_check = self._services.images.stack(images).config.health if images else None
+        if image_check is not None:
+            self.conditions.set(id, health=HealthState.STARTING, uses_image_check=True)
+        if (check := effective_check(spec, image_check)) is not None:
+            self._nursery.start_soon(self._watch_health, live, check)
         elif new and spec.service is not None:
             self.conditions.set(id, health=HealthState.STARTING)
             self._nursery.start_soon(self._watch_health, live, None)
 
-    async def _watch_health(self, live: _Live, asked: Health | None) -> None:
+    async def _watch_health(self, live: _LiveContainer, check: Health | None) -> None:
         """While it runs. One that is not checked any more by an error of ours is left as it is."""
         id, network = live.allocation.id, self._services.network
         if live.stop_grace_s is not None:
@@ -347,10 +347,10 @@ class AllocationRunner:
         addresses = network.endpoint_of(str(id)).addresses if network is not None else (LOOPBACK,)
         try:
             with live.watching:
-                if asked is None:
+                if check is None:
                     await self._health.watch_start(id)
                 else:
-                    await self._health.watch(id, asked, addresses[0] if addresses else LOOPBACK)
+                    await self._health.watch(id, check, addresses[0] if addresses else LOOPBACK)
         except Exception as bug:
             log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 
@@ -362,7 +362,7 @@ class AllocationRunner:
         except Exception as error:  # Its home asks again until it has ended.
             log.exception("cannot stop a container", container=name, why=str(error))
 
-    async def _set_up(self, live: _Live) -> None:
+    async def _set_up(self, live: _LiveContainer) -> None:
         services = self._services
         image = await self._image(live)
         async with self._starting:
@@ -373,14 +373,14 @@ class AllocationRunner:
             job = live.allocation.spec
             spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
             await services.runtime.reserve(spec)
-            began_s = time.monotonic()
-            if services.network is not None and (own := services.network.attach(live.allocation, owner_mark)):
-                spec = replace(spec, network=own)
+            started_s = time.monotonic()
+            if services.network is not None and (network_spec := services.network.attach(live.allocation, owner_mark)):
+                spec = replace(spec, network=network_spec)
             try:
                 await self._start(live, spec)
             except ContainerError:
                 if services.network is not None and spec.network is not None:
-                    repair.check(services.network, began_s)
+                    repair.check(services.network, started_s)
                 raise
             await services.limiter.started(spec, live.allocation.spec.limits)
         if job.files.volumes:
@@ -400,7 +400,7 @@ class AllocationRunner:
         )
         spec = await services.host.add(spec, allocation)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
-        return reduced(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
+        return without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
 
     async def _user_base(self, allocation: Allocation) -> int:
         """Return the container's first id, which is its owner's.
@@ -410,69 +410,71 @@ class AllocationRunner:
         """
         ranges, spec = self._services.ranges, allocation.spec
         if spec.user is not None:
-            await ranges.keep_free((spec.user.uid, spec.user.gid, *spec.user.groups))
-        own = await ranges.base(allocation.owner)
-        return await ranges.base(f"{allocation.owner}+host") if spec.image == HOST_IMAGE else own
+            await ranges.reserve((spec.user.uid, spec.user.gid, *spec.user.groups))
+        owner_base = await ranges.base(allocation.owner)
+        return await ranges.base(f"{allocation.owner}+host") if spec.image == HOST_IMAGE else owner_base
 
-    async def _start(self, live: _Live, spec: ContainerSpec) -> None:
+    async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
         runtime, timeout_s = self._services.runtime, self._services.settings.start_timeout_s
         with trio.move_on_after(timeout_s) as limit:
             await runtime.prepare(spec)
-            if not live.ordered.is_set():
+            if not live.committed.is_set():
                 limit.deadline = math.inf  # the ledger is slow, not the container
-                await live.ordered.wait()
+                await live.committed.wait()
                 limit.deadline = trio.current_time() + timeout_s
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
             if live.allocation.spec.attached:
                 self.logs.await_owner(live.allocation.id)
-            await self._lease(live)
+            await self._send_lease(live)
             await runtime.start(spec)
             return
         await runtime.remove(spec.name)  # or it might still start when the scheduler has given it up
         raise NodeError(f"its setup took longer than {timeout_s:g} s (runtime.start_timeout_s)")
 
-    async def _image(self, live: _Live) -> ImageStack | None:
+    async def _image(self, live: _LiveContainer) -> ImageStack | None:
         """Return the job's images, fetched if need be and held; None if the wait for them was cut short."""
         digests = live.allocation.spec.image_digest
         if not digests or "rootfs" not in self._services.runtime.features:
             return None
         images, wanted = self._services.images, split_stack(digests)
-        with live.fetching, nullcontext() if images.has(wanted) else self._telling_of_fetches(live.allocation):
+        with live.fetching, nullcontext() if images.has(wanted) else self._reporting_fetches(live.allocation):
             try:
                 held = await images.acquire(wanted, str(live.allocation.id))
-            except ImageOutOfReach as error:
+            except ImageUnreachable as error:
                 names = dict(zip(wanted, live.allocation.spec.image.split(";"), strict=False))
-                raise ImageOutOfReach(names.get(error.image) or error.image) from None
+                raise ImageUnreachable(names.get(error.image) or error.image) from None
             self._images[str(live.allocation.id)] = held
             return images.stack(held)
         return None
 
     @contextmanager
-    def _telling_of_fetches(self, allocation: Allocation) -> Iterator[None]:
+    def _reporting_fetches(self, allocation: Allocation) -> Iterator[None]:
         """Meanwhile let the task's condition say what is being fetched, and how far that is."""
-        telling = trio.CancelScope()
-        self._nursery.start_soon(self._tell_of_fetches, allocation, telling)
+        scope = trio.CancelScope()
+        self._nursery.start_soon(self._report_fetches, allocation, scope)
         try:
             yield
         finally:
-            telling.cancel()
-            self.conditions.set(allocation.id, doing="")
+            scope.cancel()
+            self.conditions.set(allocation.id, activity="")
 
-    async def _tell_of_fetches(self, allocation: Allocation, telling: trio.CancelScope) -> None:
+    async def _report_fetches(self, allocation: Allocation, scope: trio.CancelScope) -> None:
         spec, images = allocation.spec, self._services.images
         named = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
-        with telling:
+        with scope:
             while True:
-                await trio.sleep(FETCH_TELL_S)
+                await trio.sleep(FETCH_REPORT_INTERVAL_S)
                 with suppress(OSError):  # what is looked at may be moved to its place meanwhile
-                    coming = (images.fetch_progress(digest, name or digest) for digest, name in named)
-                    self.conditions.set(allocation.id, doing=next(filter(None, coming), ""))
+                    progress = (images.fetch_progress(digest, name or digest) for digest, name in named)
+                    self.conditions.set(allocation.id, activity=next(filter(None, progress), ""))
 
-    def _use(self, allocation: Allocation) -> None:
+    def _hold_images(self, allocation: Allocation) -> None:
         """Keep the images of a container that was found from being removed until it is."""
         if digests := allocation.spec.image_digest:
-            self._images[str(allocation.id)] = self._services.images.hold(split_stack(digests), str(allocation.id))
+            self._images[str(allocation.id)] = self._services.images.acquire_local(
+                split_stack(digests), str(allocation.id)
+            )
 
     def _remove_soon(self, name: str) -> None:
         if name not in self._removing:
@@ -481,20 +483,20 @@ class AllocationRunner:
 
     async def _remove(self, name: str) -> None:
         """Remove a container for good, however often it takes; only then its address and image are free."""
-        await self._keep_output(name)
-        removed = await self._removed(name)
+        await self._store_output(name)
+        removed = await self._try_remove(name)
         while not removed:
             await trio.sleep(REMOVE_RETRY_S)
-            removed = await self._removed(name)
+            removed = await self._try_remove(name)
         self._removing.discard(name)
         if self._services.network is not None:
             self._services.network.detach(name)
         await self._services.limiter.ended(name)
-        await self._services.devices.give_back(name)
+        await self._services.devices.release(name)
         for digest in self._images.pop(name, ()):
             self._services.images.store.release(digest, name)
 
-    async def _removed(self, name: str) -> bool:
+    async def _try_remove(self, name: str) -> bool:
         try:
             await self._services.runtime.remove(name)
         except Exception as error:
@@ -502,13 +504,13 @@ class AllocationRunner:
             return False
         return True
 
-    async def _keep_output(self, name: str) -> None:
+    async def _store_output(self, name: str) -> None:
         try:
-            if self._services.output.is_any(self._services.runtime, name):
+            if self._services.output.has_output(self._services.runtime, name):
                 await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
         except Exception as error:  # A full disk, mostly: the more reason to remove the container.
             log.exception("cannot store a container's output", container=name, why=str(error))
 
 
-def _was_seen_running(container: Recovered | None) -> bool:
+def _was_seen_running(container: RecoveredContainer | None) -> bool:
     return container is not None and (container.exit is None or container.exit.started_unix_s is not None)

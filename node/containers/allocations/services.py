@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.user_ranges import UserRanges
-from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.host_grants import HostGrants
@@ -29,7 +29,7 @@ class RunnerServices:
     limiter: Limiter
     devices: DeviceGrants
     settings: RuntimeSettings
-    offered: Offered
+    offered: OfferedResources
     host: HostGrants
     cluster: str = ""
     address: str = ""

@@ -8,7 +8,7 @@ seen: their cores are shared among the tasks that they may start.
 from __future__ import annotations
 
 from node.base.notation import job_components
-from node.base.notation.host_lists import hosts_in_order, repeated
+from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import id_of_element
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.queueing import ALL_NODES
@@ -16,7 +16,7 @@ from scheduler.model.task import Allocation
 
 GPU = "gpu"
 SUBMIT_DIR = "SLURM_SUBMIT_DIR"
-NODE_PLACE = "FOFOCA_NODE_PLACE"
+NODE_INDEX_VARIABLE = "FOFOCA_NODE_PLACE"
 """The node's place in SLURM_JOB_NODELIST, for `srun` (node/containers/runtime/srun.c)."""
 
 
@@ -28,16 +28,16 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     nodes = _nodes(allocation, node)
     members_here = spec.gang.tasks_per_node if spec.gang is not None else 1
     cpus = max(1, spec.request.cpu_milli // 1000) * members_here
-    asked = {name: value for name, value in spec.env if name.startswith("SLURM_")}
+    from_client = {name: value for name, value in spec.env if name.startswith("SLURM_")}
     if spec.queueing.exclusive and whole_node(spec) != "memory":
         cpus = max(cpus, cores)
-    is_told = SUBMIT_DIR in asked
+    has_client_variables = SUBMIT_DIR in from_client
     per_node = _per_node(script.tasks, len(nodes))
-    if is_told and "SLURM_NTASKS" not in asked:
-        per_node = [max(1, cpus // _number_in(asked.get("SLURM_CPUS_PER_TASK", "")))] * len(nodes)
+    if has_client_variables and "SLURM_NTASKS" not in from_client:
+        per_node = [max(1, cpus // _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")))] * len(nodes)
     rank = allocation.id.index if spec.gang is not None else 0
-    place = nodes.index(node)
-    number = _number(allocation)
+    node_index = nodes.index(node)
+    number = _slurm_job_id(allocation)
     values = {
         "JOB_ID": number,
         "JOBID": number,
@@ -48,13 +48,13 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "NNODES": len(nodes),
         "PROCID": rank,
         "LOCALID": rank % members_here,
-        "NODEID": place,
+        "NODEID": node_index,
         "GTIDS": rank,
         "TASK_PID": 2,
         "CPUS_ON_NODE": cpus,
-        "JOB_CPUS_PER_NODE": repeated([cpus] * len(nodes)),
+        "JOB_CPUS_PER_NODE": format_repeated_counts([cpus] * len(nodes)),
         "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also of nodes that count theirs, and name no devices
-        "TASKS_PER_NODE": repeated(per_node),
+        "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
         "JOB_PARTITION": spec.queueing.partition or ALL_NODES,
         "JOB_ACCOUNT": spec.queueing.account or allocation.owner,
@@ -66,25 +66,31 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "PRIO_PROCESS": 0,
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",
-        **({} if is_told else _of_untold(allocation, members_here, len(nodes))),
+        **({} if has_client_variables else _inferred_variables(allocation, members_here, len(nodes))),
         "RESTART_COUNT": allocation.id.attempt - 1 or None,
-        **_of_user(allocation),
-        **_of_array(allocation),
+        **_user_variables(allocation),
+        **_array_variables(allocation),
     }
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))
-    return {**variables, "SLURMD_NODENAME": node, "HOSTNAME": node, "ENVIRONMENT": "BATCH", NODE_PLACE: str(place)}
+    return {
+        **variables,
+        "SLURMD_NODENAME": node,
+        "HOSTNAME": node,
+        "ENVIRONMENT": "BATCH",
+        NODE_INDEX_VARIABLE: str(node_index),
+    }
 
 
 def whole_node(spec: JobSpec) -> str:
     """Return what of its nodes an exclusive job has for itself, by what its script is told of what it asked for."""
-    told = {name for name, _ in spec.env}
-    if "SLURM_CPUS_ON_NODE" in told:
+    names = {name for name, _ in spec.env}
+    if "SLURM_CPUS_ON_NODE" in names:
         return "memory"
-    if "SLURM_MEM_PER_CPU" in told:
+    if "SLURM_MEM_PER_CPU" in names:
         return "cores"
-    return "cores-only" if "SLURM_MEM_PER_NODE" in told else "all"
+    return "cores-only" if "SLURM_MEM_PER_NODE" in names else "all"
 
 
 def has_all_gpus(spec: JobSpec) -> bool:
@@ -92,7 +98,7 @@ def has_all_gpus(spec: JobSpec) -> bool:
     return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
 
 
-def _of_untold(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:
+def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:
     """Return what a script whose client told nothing was probably asked for with."""
     spec, script = allocation.spec, allocation.spec.script
     assert script is not None
@@ -106,7 +112,7 @@ def _of_untold(allocation: Allocation, members_here: int, nodes: int) -> dict[st
     }
 
 
-def _number_in(text: str) -> int:
+def _positive_int_or_one(text: str) -> int:
     return int(text) if text.isdecimal() and int(text) else 1
 
 
@@ -117,12 +123,12 @@ def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     rank = index if allocation.spec.gang is not None else "0"
     nodes = _nodes(allocation, node)
     title = allocation.spec.script.title if allocation.spec.script is not None else ""
-    one = str(_number(allocation))
+    job_id = str(_slurm_job_id(allocation))
     return {
         "A": job,
         "a": index if in_array else "4294967294",  # what Slurm writes where there is no array
-        "J": one,
-        "j": one,
+        "J": job_id,
+        "j": job_id,
         "N": node,
         "n": str(nodes.index(node) if node in nodes else 0),
         "s": "batch",
@@ -137,7 +143,7 @@ def default_output(allocation: Allocation) -> str:
     return "slurm-%A_%a.out" if allocation.spec.array is not None else "slurm-%j.out"
 
 
-def _number(allocation: Allocation) -> int:
+def _slurm_job_id(allocation: Allocation) -> int:
     """Return the job's id, or that of the array's element: no two of them have the same."""
     job, array = allocation.id.job, allocation.spec.array
     return id_of_element(job, allocation.id.index, array) if array is not None else job
@@ -147,12 +153,12 @@ def _nodes(allocation: Allocation, node: str) -> list[str]:
     return list(dict.fromkeys(allocation.gang_nodes)) or [node]
 
 
-def _of_user(allocation: Allocation) -> dict[str, int]:
+def _user_variables(allocation: Allocation) -> dict[str, int]:
     user = allocation.spec.user
     return {"JOB_UID": user.uid, "JOB_GID": user.gid} if user is not None else {}
 
 
-def _of_array(allocation: Allocation) -> dict[str, int]:
+def _array_variables(allocation: Allocation) -> dict[str, int]:
     array = allocation.spec.array
     if array is None:
         return {}
@@ -168,4 +174,4 @@ def _of_array(allocation: Allocation) -> dict[str, int]:
 
 def _per_node(tasks: int, nodes: int) -> list[int]:
     """Deal tasks to nodes, the first ones one more where it does not come out even."""
-    return [tasks // nodes + (place < tasks % nodes) for place in range(nodes)]
+    return [tasks // nodes + (node_index < tasks % nodes) for node_index in range(nodes)]

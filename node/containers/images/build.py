@@ -29,11 +29,11 @@ LINES_MAX = 5_000
 VARIANTS = ("essential", "apt", "minbase", "standard")
 APT = Path("/etc/apt")
 HOST_SOURCES = (APT / "sources.list.d/debian.sources", APT / "sources.list.d/ubuntu.sources", APT / "sources.list")
-PASSED_ON = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+INHERITED_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 
 _SUITE = re.compile(r"[a-z][a-z0-9-]{0,39}")
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]{1,99}(:[a-z0-9-]{1,20})?")
-_TOLD = re.compile(rb"[IWE]: ")
+_LOG_LINE = re.compile(rb"[IWE]: ")
 
 
 class BuildRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -47,27 +47,29 @@ class BuildRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 _decode = msgspec.json.Decoder(BuildRequest).decode
 
 
-def read_order(body: bytes) -> BuildRequest:
+def parse_build_request(body: bytes) -> BuildRequest:
     """Read and check an order's JSON; raises InvalidValue."""
     try:
-        order = _decode(body)
+        request = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidValue(
             "body", body[:60].decode("utf-8", "replace"), f"The body must be a build request: {error}."
         ) from None
-    if not _SUITE.fullmatch(order.suite):
-        raise InvalidValue("suite", order.suite[:80], "Use the name of a release, such as bookworm.")
-    if order.variant not in VARIANTS:
-        raise InvalidValue("variant", order.variant[:80], f"Use one of {', '.join(VARIANTS)}.")
-    if len(order.include) > PACKAGES_MAX:
-        raise InvalidValue("include", f"{len(order.include)} packages", f"Specify at most {PACKAGES_MAX} packages.")
-    for package in order.include:
+    if not _SUITE.fullmatch(request.suite):
+        raise InvalidValue("suite", request.suite[:80], "Use the name of a release, such as bookworm.")
+    if request.variant not in VARIANTS:
+        raise InvalidValue("variant", request.variant[:80], f"Use one of {', '.join(VARIANTS)}.")
+    if len(request.include) > PACKAGES_MAX:
+        raise InvalidValue("include", f"{len(request.include)} packages", f"Specify at most {PACKAGES_MAX} packages.")
+    for package in request.include:
         if not _PACKAGE.fullmatch(package):
             raise InvalidValue("include", package[:120], "Use package names, such as ca-certificates.")
-    return order
+    return request
 
 
-async def build(order: BuildRequest, target: Path, scratch: Path, settings: ImagesSection) -> AsyncGenerator[str, None]:
+async def build(
+    request: BuildRequest, target: Path, scratch: Path, settings: ImagesSection
+) -> AsyncGenerator[str, None]:
     """Build a root file system's tar at `target`, in a new folder `scratch`; yield what the program tells.
 
     Raises ImageError where the program is missing, fails, or takes too long. Whatever happens, it does not go on.
@@ -78,8 +80,8 @@ async def build(order: BuildRequest, target: Path, scratch: Path, settings: Imag
             "mmdebstrap is not installed on this node. Install the mmdebstrap package, or build on another node."
         )
     await trio.Path(scratch).mkdir(mode=0o700)
-    last = _LastLines()
-    command = _command(program, order, target, settings)
+    build_log = _BuildLog()
+    command = _command(program, request, target, settings)
     process = await trio.lowlevel.open_process(
         command,
         stdin=subprocess.DEVNULL,
@@ -90,11 +92,11 @@ async def build(order: BuildRequest, target: Path, scratch: Path, settings: Imag
     )
     try:
         deadline = trio.current_time() + settings.build_timeout_s
-        while chunk := await _told(process, deadline, settings.build_timeout_s):
-            for line in last.take(chunk):
+        while chunk := await _read_stderr(process, deadline, settings.build_timeout_s):
+            for line in build_log.feed(chunk):
                 yield line
         if await process.wait() != 0:
-            raise ImageError(f"mmdebstrap failed: {last.reason or f'exit code {process.returncode}'}")
+            raise ImageError(f"mmdebstrap failed: {build_log.reason or f'exit code {process.returncode}'}")
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -103,14 +105,14 @@ async def build(order: BuildRequest, target: Path, scratch: Path, settings: Imag
             await trio.to_thread.run_sync(lambda: shutil.rmtree(scratch, ignore_errors=True))
 
 
-async def _told(process: trio.Process, deadline: float, timeout_s: float) -> bytes:
+async def _read_stderr(process: trio.Process, deadline: float, timeout_s: float) -> bytes:
     assert process.stderr is not None, "the process was started with stderr=PIPE"
     with trio.move_on_at(deadline):
         return bytes(await process.stderr.receive_some(4096))
     raise ImageError(f"mmdebstrap timed out after {timeout_s:g} s (images.build_timeout_s).")
 
 
-class _LastLines:
+class _BuildLog:
     """Parts a program's output at line ends, bounds it, and remembers why it failed."""
 
     def __init__(self) -> None:
@@ -118,30 +120,30 @@ class _LastLines:
         self._count = 0
         self.reason = ""
 
-    def take(self, chunk: bytes) -> Sequence[str]:
+    def feed(self, chunk: bytes) -> Sequence[str]:
         *lines, rest = (self._rest + chunk).split(b"\n")
         self._rest = rest[:LINE_BYTES_MAX]
-        told = [_shown(line) for line in lines if _TOLD.match(line)]
-        for line in told:
+        log_lines = [_format_line(line) for line in lines if _LOG_LINE.match(line)]
+        for line in log_lines:
             if line.startswith("E: ") and not self.reason:
                 self.reason = line.removeprefix("E: ")
-        room = max(0, LINES_MAX - self._count)
-        self._count += len(told)
-        return told[:room]
+        remaining = max(0, LINES_MAX - self._count)
+        self._count += len(log_lines)
+        return log_lines[:remaining]
 
 
-def _shown(line: bytes) -> str:
+def _format_line(line: bytes) -> str:
     return printable(line[:LINE_BYTES_MAX].decode("utf-8", "replace"))
 
 
-def _command(program: str, order: BuildRequest, target: Path, settings: ImagesSection) -> list[str]:
-    command = [program, f"--variant={order.variant}", "--format=tar"]
+def _command(program: str, request: BuildRequest, target: Path, settings: ImagesSection) -> list[str]:
+    command = [program, f"--variant={request.variant}", "--format=tar"]
     if os.geteuid() == 0:
         # Its own user for downloads could not reach the closed folder.
         command.append('--aptopt=APT::Sandbox::User "root"')
-    if order.include:
-        command.append(f"--include={','.join(order.include)}")
-    command += [order.suite, str(target), *_sources(order.suite, settings.build_mirror)]
+    if request.include:
+        command.append(f"--include={','.join(request.include)}")
+    command += [request.suite, str(target), *_sources(request.suite, settings.build_mirror)]
     prlimit = shutil.which("prlimit")
     return [prlimit, f"--fsize={settings.disk_bytes_max}", *command] if prlimit else command
 
@@ -159,5 +161,5 @@ def _sources(suite: str, mirror: str | None) -> list[str]:
 
 
 def _environment(scratch: Path) -> dict[str, str]:
-    kept = {name: os.environ[name] for name in PASSED_ON if name in os.environ}
-    return {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8", "TMPDIR": str(scratch), **kept}
+    inherited = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ}
+    return {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8", "TMPDIR": str(scratch), **inherited}

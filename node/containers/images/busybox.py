@@ -15,8 +15,8 @@ from node.base.host.errors import HostError
 
 BUSYBOX_PATHS = (Path("/bin/busybox"), Path("/usr/bin/busybox"), Path("/usr/lib/busybox/busybox"))
 INIT_LXC_PATH = Path("/usr/sbin/init.lxc.static")
-_FOLDERS = ("bin", "sbin", "usr/bin", "usr/sbin", "etc", "root", "dev", "proc", "sys", "run", "mnt", "work", "home")
-_OPEN_FOLDERS = ("tmp", "var/tmp")
+_DIRECTORIES = ("bin", "sbin", "usr/bin", "usr/sbin", "etc", "root", "dev", "proc", "sys", "run", "mnt", "work", "home")
+_WORLD_WRITABLE_DIRECTORIES = ("tmp", "var/tmp")
 _ETC_FILES = {
     "passwd": "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/nonexistent:/bin/false\n",
     "group": "root:x:0:\nnogroup:x:65534:\n",
@@ -37,7 +37,7 @@ def build_busybox_rootfs(dest: Path) -> None:
         dest.mkdir(parents=True)
     except FileExistsError:
         raise HostError(f"{dest} already exists. Choose a new directory for the busybox image.") from None
-    _make_folders(dest)
+    _make_directories(dest)
     _copy_program(busybox, dest / "bin/busybox")
     for command in listed.stdout.split():
         _link_command(dest, command)
@@ -45,7 +45,7 @@ def build_busybox_rootfs(dest: Path) -> None:
         _copy_program(INIT_LXC_PATH, dest / "sbin/init.lxc.static")
     for name, text in _ETC_FILES.items():
         (dest / "etc" / name).write_text(text)
-    _forget_times(dest)
+    _reset_mtimes(dest)
 
 
 def _find_static_busybox() -> Path:
@@ -62,21 +62,21 @@ def _is_static(path: Path) -> bool:
     content = path.read_bytes()
     if content[:4] != b"\x7fELF":
         return False
-    order = "<" if content[5] == 1 else ">"
+    byte_order = "<" if content[5] == 1 else ">"
     if content[4] == 2:  # 64 bits
-        (table,) = struct.unpack_from(order + "Q", content, 32)
-        entry_bytes, count = struct.unpack_from(order + "HH", content, 54)
+        (table,) = struct.unpack_from(byte_order + "Q", content, 32)
+        entry_bytes, count = struct.unpack_from(byte_order + "HH", content, 54)
     else:
-        (table,) = struct.unpack_from(order + "I", content, 28)
-        entry_bytes, count = struct.unpack_from(order + "HH", content, 42)
-    kinds = (struct.unpack_from(order + "I", content, table + index * entry_bytes)[0] for index in range(count))
+        (table,) = struct.unpack_from(byte_order + "I", content, 28)
+        entry_bytes, count = struct.unpack_from(byte_order + "HH", content, 42)
+    kinds = (struct.unpack_from(byte_order + "I", content, table + index * entry_bytes)[0] for index in range(count))
     return _PROGRAM_INTERPRETER not in kinds
 
 
-def _make_folders(dest: Path) -> None:
-    for name in _FOLDERS + _OPEN_FOLDERS:
+def _make_directories(dest: Path) -> None:
+    for name in _DIRECTORIES + _WORLD_WRITABLE_DIRECTORIES:
         (dest / name).mkdir(parents=True)
-    for name in _OPEN_FOLDERS:
+    for name in _WORLD_WRITABLE_DIRECTORIES:
         (dest / name).chmod(0o1777)
 
 
@@ -94,7 +94,7 @@ def _link_command(dest: Path, command: str) -> None:
     link.symlink_to("../" * (len(Path(command).parts) - 1) + "bin/busybox")
 
 
-def _forget_times(dest: Path) -> None:
+def _reset_mtimes(dest: Path) -> None:
     """Let every host with this busybox build the same image: digests cover modification times."""
     for path in [*dest.rglob("*"), dest]:
         os.utime(path, (0, 0), follow_symlinks=False)

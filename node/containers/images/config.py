@@ -21,7 +21,7 @@ from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.model.spec.security import USER_PATTERN
 
 CONFIG_BYTES_MAX = 64 * 1024
-WORDS_MAX = 1_000
+ARGUMENTS_MAX = 1_000
 HEALTHCHECK = "FOFOCA_HEALTHCHECK"
 
 _WORKDIR = re.compile(r"/[^\0\n]{0,1023}")
@@ -49,12 +49,12 @@ class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     @property
     def health(self) -> Health | None:
         """Its own check."""
-        written = dict(self.env).get(HEALTHCHECK)
-        return None if written is None else msgspec.json.decode(written, type=Health)
+        encoded = dict(self.env).get(HEALTHCHECK)
+        return None if encoded is None else msgspec.json.decode(encoded, type=Health)
 
     def with_health(self, check: Health | None) -> ImageConfig:
-        own = ((HEALTHCHECK, msgspec.json.encode(check).decode()),) if check is not None else ()
-        return msgspec.structs.replace(self, env=self.variables + own)
+        health_variable = ((HEALTHCHECK, msgspec.json.encode(check).decode()),) if check is not None else ()
+        return msgspec.structs.replace(self, env=self.variables + health_variable)
 
     def __bool__(self) -> bool:
         return self != EMPTY
@@ -74,22 +74,22 @@ def decode(text: bytes) -> ImageConfig:
     if not text:
         return EMPTY
     try:
-        return checked(_decode(text))
+        return validate_config(_decode(text))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ArchiveError(f"The image configuration in the tar archive is damaged: {error}.") from None
 
 
-def checked(config: ImageConfig) -> ImageConfig:
+def validate_config(config: ImageConfig) -> ImageConfig:
     """Return the configuration unchanged; raises ArchiveError for what no container could be given."""
     for word in config.command:
         _require(
             "\0" not in word and _encodable(word), "command", word, "Arguments must be valid text without NUL bytes."
         )
     _require(
-        len(config.command) <= WORDS_MAX,
+        len(config.command) <= ARGUMENTS_MAX,
         "command",
         f"{len(config.command)} arguments",
-        f"The limit is {WORDS_MAX} arguments.",
+        f"The limit is {ARGUMENTS_MAX} arguments.",
     )
     for name, value in config.env:
         _require(VARIABLE.fullmatch(name) and _encodable(name), "env", name, VARIABLE_EXPECTED)
@@ -97,8 +97,10 @@ def checked(config: ImageConfig) -> ImageConfig:
             "\0" not in value and _encodable(value), "env", name, "The value must be valid text without NUL bytes."
         )
     _require(not config.user or USER_PATTERN.fullmatch(config.user), "user", config.user, "Use USER or USER:GROUP.")
-    good = _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and _encodable(config.workdir)
-    _require(not config.workdir or good, "workdir", config.workdir, "Use an absolute path without '..'.")
+    is_valid_workdir = (
+        _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and _encodable(config.workdir)
+    )
+    _require(not config.workdir or is_valid_workdir, "workdir", config.workdir, "Use an absolute path without '..'.")
     _check_health(config)
     size = len(encode(config))
     _require(size <= CONFIG_BYTES_MAX, "size", f"{size} bytes", f"The limit is {CONFIG_BYTES_MAX} bytes in total.")
@@ -107,9 +109,9 @@ def checked(config: ImageConfig) -> ImageConfig:
 
 def _check_health(config: ImageConfig) -> None:
     try:
-        if (own := config.health) is not None:
-            health.check(own)
-            _require(own.command, "HEALTHCHECK", "no command", "The health check needs a command.")
+        if (health_check := config.health) is not None:
+            health.check(health_check)
+            _require(health_check.command, "HEALTHCHECK", "no command", "The health check needs a command.")
     except (msgspec.DecodeError, InvalidSpec) as error:
         raise ArchiveError(f"The image's HEALTHCHECK is invalid: {error}") from None
 
@@ -122,6 +124,6 @@ def _encodable(text: str) -> bool:
     return True
 
 
-def _require(holds: object, field: str, value: str, expected: str) -> None:
-    if not holds:
+def _require(condition: object, field: str, value: str, expected: str) -> None:
+    if not condition:
         raise ArchiveError(f"Image configuration: {field}: {value[:80]!r} is not valid. {expected}")

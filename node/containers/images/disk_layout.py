@@ -28,23 +28,23 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from node.base.host.durable_file import held, sync_folder
-from node.base.host.mounts.mount_calls import mount_places
+from node.base.host.durable_file import closing_fd, sync_directory
+from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.images import config as image_config
 from node.containers.images.archive.canonical_tar import CanonicalTar
 from node.containers.images.archive.entries import Entry
 from node.containers.images.config import EMPTY, ImageConfig
-from node.containers.images.errors import ImageError, ImageInUse, not_stored
+from node.containers.images.errors import ImageError, ImageInUse, storage_error
 from node.containers.images.reference import DIGEST_PREFIX
 
 if TYPE_CHECKING:
-    from node.containers.images.sources import Content, Pulse, Source
+    from node.containers.images.sources import CancelCheck, Source, UnpackedImage
 
 FORMAT = 1
 PARTIAL_NAME = re.compile(r"[0-9a-f]{64}\.part")
 
 
-class ImageFacts(msgspec.Struct, frozen=True):
+class ImageMetadata(msgspec.Struct, frozen=True):
     """What is known of a stored image, whatever its names."""
 
     digest: str
@@ -61,14 +61,19 @@ class ImageFacts(msgspec.Struct, frozen=True):
 
 
 def build(
-    folder: Path, source: Source, pulse: Pulse, *, fetched: bool = False, pulled: tuple[str, ...] = ()
-) -> tuple[ImageFacts, Content]:
+    directory: Path,
+    source: Source,
+    check_cancelled: CancelCheck,
+    *,
+    fetched: bool = False,
+    pulled: tuple[str, ...] = (),
+) -> tuple[ImageMetadata, UnpackedImage]:
     """Build an image in a new folder, durable but not yet under its own name; raises ArchiveError."""
-    with _explained("Cannot store the image"):
-        folder.mkdir(mode=0o700)
-        content = source(folder / "rootfs", pulse)
-        facts = ImageFacts(
-            digest=_digest(content, folder / "rootfs", pulse),
+    with _wrap_os_errors("Cannot store the image"):
+        directory.mkdir(mode=0o700)
+        content = source(directory / "rootfs", check_cancelled)
+        metadata = ImageMetadata(
+            digest=_digest(content, directory / "rootfs", check_cancelled),
             size_bytes=sum(entry.size_bytes for entry in content.entries),
             imported_unix_s=int(time.time()),
             config=content.config,
@@ -76,82 +81,84 @@ def build(
             pulled=pulled,
             stop_signal=content.stop_signal,
         )
-        (folder / "entries.msgpack").write_bytes(msgspec.msgpack.encode(content.entries))
-        (folder / "image.json").write_bytes(msgspec.json.encode(facts))
-        _sync_file_system(folder)
-    return facts, content
+        (directory / "entries.msgpack").write_bytes(msgspec.msgpack.encode(content.entries))
+        (directory / "image.json").write_bytes(msgspec.json.encode(metadata))
+        _sync_file_system(directory)
+    return metadata, content
 
 
-def publish(folder: Path, images: Path, facts: ImageFacts) -> ImageFacts:
+def publish(directory: Path, images: Path, metadata: ImageMetadata) -> ImageMetadata:
     """Give a built image its own name; if the same content is there already, throw the new copy away.
 
     Returns what is written of the one that stays. One that is damaged gives way; its files go with the next opening.
     """
-    final = images / hex_of(facts.digest)
-    if (known := read_facts(final)) is not None:
-        shutil.rmtree(folder)
-        return known
+    final = images / hex_of(metadata.digest)
+    if (existing := read_metadata(final)) is not None:
+        shutil.rmtree(directory)
+        return existing
     if final.exists():
-        withdraw(final, images / "incoming")
-    with _explained("Cannot store the image"):
-        folder.rename(final)
-        sync_folder(images)
-    return facts
+        unpublish(final, images / "incoming")
+    with _wrap_os_errors("Cannot store the image"):
+        directory.rename(final)
+        sync_directory(images)
+    return metadata
 
 
-def write_facts(images: Path, facts: ImageFacts) -> None:
+def write_metadata(images: Path, metadata: ImageMetadata) -> None:
     """Replace what is written of a stored image, durably and in one step."""
-    with _explained("Cannot store the image's metadata"):
-        _replace(images, images / hex_of(facts.digest) / "image.json", msgspec.json.encode(facts))
+    with _wrap_os_errors("Cannot store the image's metadata"):
+        _replace(images, images / hex_of(metadata.digest) / "image.json", msgspec.json.encode(metadata))
 
 
-def read_facts(folder: Path) -> ImageFacts | None:
+def read_metadata(directory: Path) -> ImageMetadata | None:
     """Return what image.json says, None if the folder is no image that this version can use."""
     try:
-        facts = msgspec.json.decode((folder / "image.json").read_bytes(), type=ImageFacts)
+        metadata = msgspec.json.decode((directory / "image.json").read_bytes(), type=ImageMetadata)
     except (OSError, msgspec.DecodeError):
         return None
-    usable = facts.format == FORMAT and hex_of(facts.digest) == folder.name and (folder / "rootfs").is_dir()
-    return facts if usable else None
+    usable = metadata.format == FORMAT and hex_of(metadata.digest) == directory.name and (directory / "rootfs").is_dir()
+    return metadata if usable else None
 
 
-def last_used_unix_s(folder: Path) -> float:
+def last_used_unix_s(directory: Path) -> float:
     """Return when somebody last began or ended to use the image, or when it came."""
-    return (folder / "image.json").stat().st_mtime
+    return (directory / "image.json").stat().st_mtime
 
 
-def mark_used(folder: Path) -> None:
+def mark_used(directory: Path) -> None:
     """Remember that the image is used now, as well as the disk lets us."""
     with suppress(OSError):
-        os.utime(folder / "image.json")
+        os.utime(directory / "image.json")
 
 
-def read_canonical_tar(folder: Path, facts: ImageFacts) -> CanonicalTar:
+def read_canonical_tar(directory: Path, metadata: ImageMetadata) -> CanonicalTar:
     try:
-        entries = msgspec.msgpack.decode((folder / "entries.msgpack").read_bytes(), type=list[Entry])
+        entries = msgspec.msgpack.decode((directory / "entries.msgpack").read_bytes(), type=list[Entry])
     except (OSError, msgspec.DecodeError) as error:
-        raise ImageError(f"The stored image is damaged: cannot read {folder.name}/entries.msgpack: {error}.") from error
-    return CanonicalTar(entries, folder / "rootfs", image_config.encode(facts.config))
+        raise ImageError(
+            f"The stored image is damaged: cannot read {directory.name}/entries.msgpack: {error}."
+        ) from error
+    return CanonicalTar(entries, directory / "rootfs", image_config.encode(metadata.config))
 
 
-def withdraw(folder: Path, incoming: Path) -> Path:
+def unpublish(directory: Path, incoming: Path) -> Path:
     """Take a stored image's name away for good and return where its files are, to be removed.
 
     Refuses while anything is mounted in it, because a removal would go into the mount.
     """
-    mounted = _mount_below(folder)
+    mounted = _mount_below(directory)
     if mounted is not None:
         raise ImageInUse(f"Cannot remove the image: {mounted} is mounted inside it. Unmount it first.")
-    doomed = incoming / f"{folder.name}.removed"
-    with _explained(f"Cannot remove image {folder.name}"):
-        folder.rename(doomed)
-        sync_folder(folder.parent)
-    return doomed
+    trash_path = incoming / f"{directory.name}.removed"
+    with _wrap_os_errors(f"Cannot remove image {directory.name}"):
+        directory.rename(trash_path)
+        sync_directory(directory.parent)
+    return trash_path
 
 
 def write_names(images: Path, names: dict[str, str]) -> None:
     """Replace names.json, durably and in one step."""
-    with _explained("Cannot store the image's name"):
+    with _wrap_os_errors("Cannot store the image's name"):
         _replace(images, images / "names.json", msgspec.json.format(msgspec.json.encode(names, order="sorted")))
 
 
@@ -162,7 +169,7 @@ def _replace(images: Path, path: Path, content: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.rename(path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def read_names(images: Path) -> dict[str, str]:
@@ -193,39 +200,39 @@ def clear_incoming(incoming: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def clear_old_pulls(pulls: Path, kept: int, but: Path) -> None:
+def clear_old_pulls(pulls: Path, keep_count: int, current: Path) -> None:
     """Remove what is left of broken pulls, except the newest ones and the one that begins."""
-    folders = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
-    for path in [each for each in folders if each != but][kept:]:
+    directories = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
+    for path in [each for each in directories if each != current][keep_count:]:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def _digest(content: Content, rootfs: Path, pulse: Pulse) -> str:
+def _digest(content: UnpackedImage, rootfs: Path, check_cancelled: CancelCheck) -> str:
     digest = hashlib.sha256()
     for piece in CanonicalTar(content.entries, rootfs, image_config.encode(content.config)).stream():
-        pulse()
+        check_cancelled()
         digest.update(piece)
     return DIGEST_PREFIX + digest.hexdigest()
 
 
-def _sync_file_system(folder: Path) -> None:
+def _sync_file_system(directory: Path) -> None:
     # One syncfs instead of an fsync for each of ten thousand files.
-    with held(os.open(folder, os.O_RDONLY | os.O_DIRECTORY)) as folder_fd:
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as directory_fd:
         libc = ctypes.CDLL(None, use_errno=True)
-        if libc.syncfs(folder_fd) != 0:
+        if libc.syncfs(directory_fd) != 0:
             code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code), str(folder))
+            raise OSError(code, os.strerror(code), str(directory))
 
 
 @contextmanager
-def _explained(failure: str) -> Iterator[None]:
+def _wrap_os_errors(failure: str) -> Iterator[None]:
     """Turn the disk's refusal into an ImageError."""
     try:
         yield
     except OSError as error:
-        raise not_stored(f"{failure} ({error.filename})" if error.filename else failure, error) from error
+        raise storage_error(f"{failure} ({error.filename})" if error.filename else failure, error) from error
 
 
-def _mount_below(folder: Path) -> str | None:
-    prefix = str(folder.resolve()) + "/"
-    return next((place for place in mount_places() if place.startswith(prefix)), None)
+def _mount_below(directory: Path) -> str | None:
+    prefix = str(directory.resolve()) + "/"
+    return next((mount_point for mount_point in list_mount_points() if mount_point.startswith(prefix)), None)

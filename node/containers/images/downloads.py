@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 import trio
 
-from node.containers.images.errors import ArchiveError, FetchInterrupted, ImageError, not_stored
+from node.containers.images.errors import ArchiveError, FetchInterrupted, ImageError, storage_error
 
 ATTEMPTS_MAX = 5
 BACKOFF_S = 0.2
@@ -50,8 +50,8 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
         try:
             await download(target, open_stream(offset), bytes_max)
         except (FetchInterrupted, OSError) as error:
-            former, offset = offset, await trio.to_thread.run_sync(_size_bytes, target)
-            attempt = attempt + 1 if offset == former else 1
+            previous_offset, offset = offset, await trio.to_thread.run_sync(_size_bytes, target)
+            attempt = attempt + 1 if offset == previous_offset else 1
             if attempt == ATTEMPTS_MAX:
                 raise FetchInterrupted(f"The transfer was interrupted {attempt} times: {error}") from error
             await trio.sleep(BACKOFF_S * 2**attempt)
@@ -62,15 +62,15 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
 class _Fetch:
     def __init__(self, total_bytes: int) -> None:
         self.total_bytes = total_bytes
-        self.ended = trio.Event()
+        self.finished = trio.Event()
         self.error: ImageError | None = None
 
 
 class SharedFetches:
     """All downloads under way, by what is wanted. What arrived of a broken one stays for the next call."""
 
-    def __init__(self, folder: Path, bytes_max: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, bytes_max: int) -> None:
+        self._directory = directory
         self._bytes_max = bytes_max
         self._fetches: dict[str, _Fetch] = {}
 
@@ -85,7 +85,7 @@ class SharedFetches:
         """
         ongoing = self._fetches.get(key)
         if ongoing is not None:
-            await ongoing.ended.wait()
+            await ongoing.finished.wait()
             if ongoing.error is not None:
                 raise type(ongoing.error)(*ongoing.error.args) from ongoing.error
             return
@@ -97,11 +97,11 @@ class SharedFetches:
             raise
         finally:
             del self._fetches[key]
-            fetch.ended.set()
+            fetch.finished.set()
 
     async def _fetch(self, key: str, open_stream: OpenStream, store: StoreArchive) -> None:
         partial = self._partial(key)
-        await trio.to_thread.run_sync(self._make_room)
+        await trio.to_thread.run_sync(self._prune_partial_files)
         try:
             await download_resuming(partial, open_stream, self._bytes_max)
             await store(partial)
@@ -112,11 +112,11 @@ class SharedFetches:
         await trio.to_thread.run_sync(partial.unlink)
 
     def _partial(self, key: str) -> Path:
-        return self._folder / f"{key}.part"
+        return self._directory / f"{key}.part"
 
-    def _make_room(self) -> None:
+    def _prune_partial_files(self) -> None:
         """Bound the broken downloads that wait for another try: the oldest go."""
-        waiting = [path for path in self._folder.glob("*.part") if path.stem not in self._fetches]
+        waiting = [path for path in self._directory.glob("*.part") if path.stem not in self._fetches]
         waiting.sort(key=lambda path: path.stat().st_mtime)
         for path in waiting[: max(0, len(waiting) - PARTIAL_FILES_MAX)]:
             path.unlink()
@@ -127,7 +127,7 @@ def _write(file: BinaryIO, chunk: bytes) -> None:
         file.write(chunk)
         file.flush()
     except OSError as error:
-        raise not_stored("Cannot store the archive", error) from error
+        raise storage_error("Cannot store the archive", error) from error
 
 
 def _size_bytes(path: Path) -> int:

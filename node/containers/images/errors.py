@@ -24,13 +24,13 @@ class NoSpace(ArchiveError, DiskFull):
     """The disk is full, or the store has no room by its bound. Nothing was stored."""
 
 
-def not_stored(failure: str, error: OSError) -> ArchiveError:
+def storage_error(failure: str, error: OSError) -> ArchiveError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return NoSpace(f"{failure}: no space left on this node's disk.")
     return ArchiveError(f"{failure}: {error.strerror}.")
 
 
-class ImageOutOfReach(ImageError):
+class ImageUnreachable(ImageError):
     """No node that can be asked at the moment has the image."""
 
     def __init__(self, image: str) -> None:

@@ -16,7 +16,7 @@ import trio
 
 from node.containers.images.errors import NoSpace
 
-MARK_S = 1.0
+MARK_INTERVAL_S = 1.0
 
 
 class UnusedImage(msgspec.Struct, frozen=True):
@@ -28,7 +28,7 @@ class UnusedImage(msgspec.Struct, frozen=True):
     fetched: bool
 
 
-class UseCounts:
+class ImageUseCounts:
     """Counts of use by digest and user. `mark` is called when a use begins or ends, at most once a second for an image,
     because many short containers may share one."""
 
@@ -41,11 +41,11 @@ class UseCounts:
     def __contains__(self, digest: object) -> bool:
         return digest in self._users
 
-    def begin(self, digest: str, user: str) -> None:
+    def acquire(self, digest: str, user: str) -> None:
         self._users.setdefault(digest, Counter())[user] += 1
         self.touch(digest)
 
-    def end(self, digest: str, user: str) -> None:
+    def release(self, digest: str, user: str) -> None:
         users = self._users.get(digest, Counter())
         assert users[user] > 0, f"{digest} was released more often than it was acquired"
         users[user] -= 1
@@ -57,12 +57,12 @@ class UseCounts:
 
     def touch(self, digest: str) -> None:
         now_unix_s = self._last_unix_s[digest] = time.time()
-        told, told_unix_s = self._marked
-        if digest != told or not 0 <= now_unix_s - told_unix_s < MARK_S:
+        marked_digest, marked_unix_s = self._marked
+        if digest != marked_digest or not 0 <= now_unix_s - marked_unix_s < MARK_INTERVAL_S:
             self._marked = digest, now_unix_s
             self._mark(digest)
 
-    def remember(self, digest: str, last_unix_s: float) -> None:
+    def set_last_used(self, digest: str, last_unix_s: float) -> None:
         self._last_unix_s[digest] = last_unix_s
 
     def forget(self, digest: str) -> None:
@@ -95,22 +95,22 @@ class ImageSpace:
         self._idle = idle
         self._remove = remove
         self._expected_bytes = 0
-        self._making = trio.Lock()
+        self._eviction_lock = trio.Lock()
         self.expendable: Callable[[str], Awaitable[bool]] = _never
 
     @asynccontextmanager
     async def reserve(self, size_bytes: int) -> AsyncGenerator[None, None]:
         """Keep room for an image that is about to be stored; raises NoSpace where there is none to be made."""
-        async with self._making:
+        async with self._eviction_lock:
             if size_bytes:
-                await self._make(size_bytes)
+                await self._evict_for(size_bytes)
             self._expected_bytes += size_bytes
         try:
             yield
         finally:
             self._expected_bytes -= size_bytes
 
-    async def _make(self, size_bytes: int) -> None:
+    async def _evict_for(self, size_bytes: int) -> None:
         for idle in self._idle():
             if self._fits(size_bytes):
                 return

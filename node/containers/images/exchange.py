@@ -21,7 +21,7 @@ from node.base.config.sections import ImagesSection
 from node.base.errors import Busy, NotFound, PeerError, UnknownImage
 from node.containers.images.build import BuildRequest
 from node.containers.images.config import EMPTY
-from node.containers.images.errors import FetchInterrupted, ImageError, ImageOutOfReach
+from node.containers.images.errors import FetchInterrupted, ImageError, ImageUnreachable
 from node.containers.images.eviction import UnusedImage
 from node.containers.images.garbage_collection import ImageGarbageCollector
 from node.containers.images.names import ImageNames, NamedImage
@@ -39,25 +39,25 @@ from node.containers.images.registry.cluster_pulls import ClusterPulls, pull_key
 from node.containers.images.registry.errors import RegistryRefused
 from node.containers.images.stack import ImageStack
 from node.containers.images.store import Image, ImageStore
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange
 from scheduler.model.formatting import did_you_mean
 from scheduler.placement.image_locality import encode as holdings
 
-TELL_TIMEOUT_S = 2.0
+CALL_TIMEOUT_S = 2.0
 READ_TIMEOUT_S = 60.0
 READ_BYTES_MAX = 4 << 20
 
 log = logs.get("images")
 
 
-class _Read(msgspec.Struct, frozen=True, array_like=True):
+class _ReadRequest(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     offset: int
     bytes_max: int
 
 
-_decode_read = msgspec.msgpack.Decoder(_Read).decode
+_decode_read = msgspec.msgpack.Decoder(_ReadRequest).decode
 
 
 class ImageExchange:
@@ -79,10 +79,12 @@ class ImageExchange:
         self._alive = alive
         self._sources: dict[str, str] = {}
         self.settings = settings or ImagesSection()
-        self.upkeep = ImageGarbageCollector(store, names, self._holders, self._can_pull, self.settings.unnamed_keep_s)
+        self.garbage_collector = ImageGarbageCollector(
+            store, names, self._holders, self._can_pull, self.settings.unnamed_keep_s
+        )
         self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
-        self._others = MapExchange(names, "image.names", peers, alive, self._heard)
-        self.tell = self._others.tell
+        self._name_exchange = MapExchange(names, "image.names", peers, alive, self._on_name_changed)
+        self.sync_with = self._name_exchange.sync_with
         """Exchanges names with a node that appeared."""
         peers.register("image.has", self._on_has)
         peers.register("image.read", self._on_read)
@@ -90,11 +92,11 @@ class ImageExchange:
     def announce(self, publish: Callable[[bytes], None]) -> None:
 
         def changed() -> None:
-            here = sorted(self.store.images(), key=lambda image: -image.last_used_unix_s)
-            known_as = ((image.digest, *self.store.facts(image.digest).pulled) for image in here)
+            local_images = sorted(self.store.images(), key=lambda image: -image.last_used_unix_s)
+            known_as = ((image.digest, *self.store.metadata(image.digest).pulled) for image in local_images)
             publish(holdings(digest for digests in known_as for digest in digests))
 
-        self.store.changed = changed
+        self.store.on_change = changed
         changed()
 
     # --- names
@@ -118,29 +120,29 @@ class ImageExchange:
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
         if pinned:
-            return await self._pinned(reference, name, pinned)
+            return await self._resolve_pinned(reference, name, pinned)
         if self._names.find(str(name)) is None:
-            await self._others.tell_all()
+            await self._name_exchange.broadcast()
         known = self._names.find(str(name))
         if known is not None and not known.registry_digest:
             return known.digest
-        return await self._at_registry(name, known)
+        return await self._resolve_at_registry(name, known)
 
-    async def _pinned(self, reference: str, name: ImageName, digest: str) -> str:
+    async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
         """Return what NAME@DIGEST means: content that is here, or what a registry has under that digest."""
         if self.store.resolve(digest) is not None or await self._holders(digest):
             return digest
         if self.pulls is None or not self.pulls.is_allowed(name.name):
-            raise UnknownImage(reference, self._not_allowed(name))
+            raise UnknownImage(reference, self._not_allowed_message(name))
         return f"{name}@{digest}" if ":" in reference.partition("@")[0].rpartition("/")[2] else f"{name.name}@{digest}"
 
-    async def _at_registry(self, name: ImageName, known: NamedImage | None) -> str:
+    async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
         """Return what a tag means at its registry now; where that does not answer, what it meant the last time."""
         last = f"{name}@{known.registry_digest}" if known is not None else ""
         if self.pulls is None or not self.pulls.is_allowed(name.name):
             if last:
                 return last
-            raise UnknownImage(str(name), self._not_allowed(name))
+            raise UnknownImage(str(name), self._not_allowed_message(name))
         try:
             return await self.pulls.pin(name.name, name.tag)
         except RegistryRefused as error:
@@ -151,13 +153,13 @@ class ImageExchange:
             log.warning("registry is unreachable, using the last known image", why=str(error))
             return last
 
-    def _not_allowed(self, name: ImageName) -> str:
+    def _not_allowed_message(self, name: ImageName) -> str:
         host = origin_of(name.name).host
-        how = f"To allow it, an operator can run `fofoca registry allow {host}`."
-        close = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
+        hint = f"To allow it, an operator can run `fofoca registry allow {host}`."
+        suggestion = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
         return (
-            f"The cluster has no such image{close or '.'} Run `fofoca image ls` to list the images. "
-            f"The registry {host} is not allowed. {how}"
+            f"The cluster has no such image{suggestion or '.'} Run `fofoca image ls` to list the images. "
+            f"The registry {host} is not allowed. {hint}"
         )
 
     def stop_signal(self, digests: str) -> str:
@@ -168,35 +170,35 @@ class ImageExchange:
 
     def list(self) -> Sequence[Image]:
         """Return the images whose content is on this node, or on its way here: once for each name in the cluster."""
-        here = {image.digest: image for image in self.store.images()}
-        coming = {digest: _coming(digest, *progress) for digest, progress in self.store.fetching().items()}
+        local_images = {image.digest: image for image in self.store.images()}
+        incoming = {digest: _incoming_image(digest, *progress) for digest, progress in self.store.fetching().items()}
         names = self._names.by_digest()
         named = [
-            replace(_named(image, name), stop_signal=self._names.stop_signal(digest))
-            for digest, image in (coming | here).items()
+            replace(_with_name(image, name), stop_signal=self._names.stop_signal(digest))
+            for digest, image in (incoming | local_images).items()
             for name in names.get(digest, [""])
         ]
         return sorted(named, key=lambda image: (not image.name, image.name, image.tag, image.digest))
 
     async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
         """Import a root file system's tar and tell all nodes its name; raises ImageError with nothing stored."""
-        self._names.require_room(f"{name}:{tag}")
+        self._names.require_capacity(f"{name}:{tag}")
         image = await self.store.import_tar(f"{name}:{tag}", tar)
-        await self._give(f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal)
+        await self._publish_name(f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal)
         return image
 
-    async def build(self, name: str, tag: str, order: BuildRequest) -> AsyncGenerator[str | Image, None]:
+    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
         """Build an image on this node and tell all nodes its name; yield what is done meanwhile, then the image."""
-        self._names.require_room(f"{name}:{tag}")
-        async with aclosing(self.store.build(f"{name}:{tag}", order, self.settings)) as steps:
+        self._names.require_capacity(f"{name}:{tag}")
+        async with aclosing(self.store.build(f"{name}:{tag}", request, self.settings)) as steps:
             async for step in steps:
                 if isinstance(step, Image):
-                    await self._give(f"{name}:{tag}", step.digest, step.size_bytes)
+                    await self._publish_name(f"{name}:{tag}", step.digest, step.size_bytes)
                 yield step
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
         """Remove images here that were unused for this time and that the cluster can do without; return them."""
-        return await self.upkeep.prune(unused_for_s, dry_run)
+        return await self.garbage_collector.prune(unused_for_s, dry_run)
 
     def outdated_names(self, keep_last: int) -> Sequence[str]:
         """Return of every NAME all but its `keep_last` newest tags."""
@@ -215,8 +217,8 @@ class ImageExchange:
             await self.store.remove(reference)
         elif digest is None:
             raise NotFound(f"Image {reference} not found.")
-        await self._give(reference, "", 0)
-        await self._let_go(reference, digest)
+        await self._publish_name(reference, "", 0)
+        await self._remove_unnamed(reference, digest)
 
     async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
         """Return an image's canonical tar, fetched from another node first if it is not here; NotFound."""
@@ -228,26 +230,26 @@ class ImageExchange:
 
     # --- content
 
-    async def content_of(self, image: str) -> str:
+    async def ensure_content(self, image: str) -> str:
         """Return the digest of a job's image, which is here then: fetched from another node, or pulled; ImageError."""
         if "@" not in image:
             await self.ensure(image)
             return image
         key = pull_key(image)
-        while (here := self.store.pulled(key)) is None:
+        while (local_image := self.store.pulled(key)) is None:
             if self.pulls is None:
                 raise ImageError(f"Cannot pull image {image}: this node does not pull from registries.")
             pulled = await self.pulls.wait_for(image)
             await self.ensure(pulled.digest)
             await self.store.mark_pulled(pulled.digest, key, pulled.stop_signal)
-        return here.digest
+        return local_image.digest
 
     async def ensure(self, digest: str) -> Path:
         """Return the image's root file system on this node, fetched from another if need be; ImageError."""
         if self.store.resolve(digest) is None:
             holders = await self._holders(digest)
             if not holders:
-                raise ImageOutOfReach(digest)
+                raise ImageUnreachable(digest)
             log.info("fetching image", digest=digest, sources=" ".join(holders))
             nodes = list(holders)
             random.shuffle(nodes)  # so that not all fetch from the same one
@@ -267,9 +269,9 @@ class ImageExchange:
         held = []
         with ExitStack() as undo:
             for image in images:
-                digest = await self.content_of(image)
+                digest = await self.ensure_content(image)
                 while self.store.resolve(digest) is None:
-                    digest = await self.content_of(image)
+                    digest = await self.ensure_content(image)
                 self.store.acquire(digest, user)
                 undo.callback(self.store.release, digest, user)
                 held.append(digest)
@@ -283,36 +285,36 @@ class ImageExchange:
         if progress is None:
             return ""
         source = self._sources.get(digest)
-        percent = _coming(digest, *progress).percent
+        percent = _incoming_image(digest, *progress).percent
         return f"fetching image {name}{f' from {source}' if source else ''}{f': {percent} %' if progress[1] else ''}"
 
     def has(self, images: Sequence[str]) -> bool:
-        return all(self._here(each) for each in images)
+        return all(self._find_local(each) for each in images)
 
-    def _here(self, image: str) -> Image | None:
+    def _find_local(self, image: str) -> Image | None:
         return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
 
-    def hold(self, images: Sequence[str], user: str) -> tuple[str, ...]:
+    def acquire_local(self, images: Sequence[str], user: str) -> tuple[str, ...]:
         """Hold those of these images that are here for a user; return their digests."""
-        here = tuple(image.digest for image in map(self._here, images) if image is not None)
-        for digest in here:
+        digests = tuple(image.digest for image in map(self._find_local, images) if image is not None)
+        for digest in digests:
             self.store.acquire(digest, user)
-        return here
+        return digests
 
     def stack(self, digests: Sequence[str]) -> ImageStack:
         """Return the root file systems of images that are here, and how the topmost that says so is run."""
-        configs = [self.store.facts(digest).config for digest in digests]
+        configs = [self.store.metadata(digest).config for digest in digests]
         return ImageStack(
             tuple(self.store.rootfs(digest) for digest in digests),
             next((config for config in configs if config), EMPTY),
-            next(filter(None, (self.store.facts(digest).stop_signal for digest in digests)), ""),
+            next(filter(None, (self.store.metadata(digest).stop_signal for digest in digests)), ""),
         )
 
     async def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
         """Yield the canonical tar from an offset on; each try is with the next holder."""
         holder = self._sources[digest] = next(holders)
         while True:
-            read = _Read(digest, offset, READ_BYTES_MAX)
+            read = _ReadRequest(digest, offset, READ_BYTES_MAX)
             try:
                 chunk = await self._peers.call(holder, "image.read", msgspec.msgpack.encode(read), READ_TIMEOUT_S)
             except (PeerError, Busy) as error:
@@ -325,12 +327,12 @@ class ImageExchange:
     async def _holders(self, digest: str) -> dict[str, int]:
         """Return the other nodes that have it, as far as they answer, each with its size there."""
 
-        async def ask(node: str) -> int:
+        async def query_size(node: str) -> int:
             with suppress(PeerError, Busy, ValueError):
-                return int(await self._ask(node, "image.has", digest.encode()) or 0)
+                return int(await self._call(node, "image.has", digest.encode()) or 0)
             return 0
 
-        return {node: size for node, size in (await of_all(self._alive(), ask)).items() if size}
+        return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
 
     def _can_pull(self, digest: str) -> bool:
         """Whether a registry that is allowed has the content, as far as is known."""
@@ -339,23 +341,27 @@ class ImageExchange:
 
     # --- the wire
 
-    async def _give(self, name: str, digest: str, size_bytes: int, stop_signal: str = "", pulled: str = "") -> None:
+    async def _publish_name(
+        self, name: str, digest: str, size_bytes: int, stop_signal: str = "", pulled: str = ""
+    ) -> None:
         entry = NamedImage(name, digest, 0, size_bytes, stop_signal, pulled)
-        await self._others.tell_all(await self._names.give(entry, for_now=not digest))  # a full disk needs removals
+        await self._name_exchange.broadcast(
+            await self._names.put(entry, keep_on_error=not digest)
+        )  # a full disk needs removals
 
     async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
-        await self._give(name, image.digest, image.size_bytes, image.stop_signal, registry_digest)
+        await self._publish_name(name, image.digest, image.size_bytes, image.stop_signal, registry_digest)
 
-    async def _heard(self, former: NamedImage | None, entry: NamedImage) -> None:
+    async def _on_name_changed(self, previous: NamedImage | None, entry: NamedImage) -> None:
         """Another node named an image. Other content that it meant here stays, as waiting jobs may need it."""
         if not entry.digest:
-            await self._let_go(entry.name, former.digest if former else None)
+            await self._remove_unnamed(entry.name, previous.digest if previous else None)
             return
         local = self.store.resolve(entry.name)
         if local is not None and local.digest != self._names.digest(entry.name):
             await self.store.forget_name(entry.name)
 
-    async def _let_go(self, name: str, digest: str | None) -> None:
+    async def _remove_unnamed(self, name: str, digest: str | None) -> None:
         """Remove the content of a removed name. Content whose name only moved stays, as waiting jobs may need it."""
         try:
             if self.store.resolve(name) is not None:
@@ -379,15 +385,15 @@ class ImageExchange:
                     break
         return bytes(data[:bytes_max])
 
-    async def _ask(self, node: str, method: str, payload: bytes) -> bytes:
-        return await self._peers.call(node, method, payload, TELL_TIMEOUT_S)
+    async def _call(self, node: str, method: str, payload: bytes) -> bytes:
+        return await self._peers.call(node, method, payload, CALL_TIMEOUT_S)
 
 
-def _named(image: Image, name: str) -> Image:
+def _with_name(image: Image, name: str) -> Image:
     named = parse_image_name(name) if name else None
     return replace(image, name=named.name if named else "", tag=named.tag if named else "")
 
 
-def _coming(digest: str, here_bytes: int, total_bytes: int) -> Image:
-    percent = min(99, 100 * here_bytes // total_bytes) if total_bytes else 0
+def _incoming_image(digest: str, received_bytes: int, total_bytes: int) -> Image:
+    percent = min(99, 100 * received_bytes // total_bytes) if total_bytes else 0
     return Image("", "", digest, total_bytes, 0, percent=percent)

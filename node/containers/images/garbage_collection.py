@@ -43,7 +43,7 @@ class ImageGarbageCollector:
         self._holders = holders
         self._can_pull = can_pull
         self._unnamed_keep_s = unnamed_keep_s
-        store.room.expendable = self.expendable
+        store.space.expendable = self.expendable
         self.needed: Callable[[str], bool] = lambda _digest: False
         """Whether a job is still to come that has this content, whatever its name means by now."""
 
@@ -54,34 +54,36 @@ class ImageGarbageCollector:
             await self.sweep()
 
     async def sweep(self) -> list[UnusedImage]:
-        return await self._remove([idle for idle in self._unused(self._unnamed_keep_s) if not self._named(idle.digest)])
+        return await self._remove(
+            [idle for idle in self._unused(self._unnamed_keep_s) if not self._is_referenced(idle.digest)]
+        )
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> list[UnusedImage]:
         """Remove all images that were unused for this time and that the cluster can do without; return them."""
-        going = [idle for idle in self._unused(unused_for_s) if await self.expendable(idle.digest)]
-        return going if dry_run else await self._remove(going)
+        candidates = [idle for idle in self._unused(unused_for_s) if await self.expendable(idle.digest)]
+        return candidates if dry_run else await self._remove(candidates)
 
     async def expendable(self, digest: str) -> bool:
         """Whether the cluster can do without this node's copy."""
-        if not self._named(digest):
+        if not self._is_referenced(digest):
             return True
-        return self._can_pull(digest) or (self._store.facts(digest).fetched and bool(await self._holders(digest)))
+        return self._can_pull(digest) or (self._store.metadata(digest).fetched and bool(await self._holders(digest)))
 
-    def _named(self, digest: str) -> bool:
+    def _is_referenced(self, digest: str) -> bool:
         return self._names.is_named(digest) or self._store.is_named(digest) or self.needed(digest)
 
     def _unused(self, for_s: float) -> list[UnusedImage]:
         return [idle for idle in self._store.idle() if idle.last_used_unix_s <= time.time() - for_s]
 
-    async def _remove(self, going: list[UnusedImage]) -> list[UnusedImage]:
-        gone = []
-        for idle in going:
+    async def _remove(self, candidates: list[UnusedImage]) -> list[UnusedImage]:
+        removed = []
+        for idle in candidates:
             try:
                 if await self._store.remove_idle(idle.digest):
-                    gone.append(idle)
+                    removed.append(idle)
             except ImageError as error:
                 log.warning("cannot remove an unused image", digest=idle.digest, why=str(error))
-        if gone:
-            size_bytes = sum(idle.size_bytes for idle in gone)
-            log.info("removed unused images", count=len(gone), size_bytes=size_bytes)
-        return gone
+        if removed:
+            size_bytes = sum(idle.size_bytes for idle in removed)
+            log.info("removed unused images", count=len(removed), size_bytes=size_bytes)
+        return removed

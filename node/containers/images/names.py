@@ -33,7 +33,7 @@ def _rank(entry: NamedImage) -> tuple[int, object]:
     return entry.version, (entry.digest, entry.stop_signal, entry.registry_digest)
 
 
-def _sound(entry: NamedImage) -> NamedImage | None:
+def _validated(entry: NamedImage) -> NamedImage | None:
     """Return what a node says, under the image's usual name; None for what none would: errors must not spread."""
     try:
         name = str(parse_image_name(entry.name))
@@ -42,8 +42,8 @@ def _sound(entry: NamedImage) -> NamedImage | None:
     digests = all(not each or is_digest(each) for each in (entry.digest, entry.registry_digest))
     known = digests and signal_name(entry.stop_signal) == entry.stop_signal
     tagged = ":" in entry.name.rpartition("/")[2]
-    good = tagged and known and 0 <= entry.version <= VERSION_MAX
-    return msgspec.structs.replace(entry, name=name) if good else None
+    is_valid = tagged and known and 0 <= entry.version <= VERSION_MAX
+    return msgspec.structs.replace(entry, name=name) if is_valid else None
 
 
 _decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
@@ -51,7 +51,7 @@ _decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
 
 def decode(data: bytes) -> list[NamedImage]:
     """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
-    return [sound for entry in _decode(data) if (sound := _sound(entry)) is not None]
+    return [valid for entry in _decode(data) if (valid := _validated(entry)) is not None]
 
 
 class ImageNames(SharedMap[NamedImage]):
@@ -92,7 +92,7 @@ class ImageNames(SharedMap[NamedImage]):
                 del self._entries[entry.name]
         return newer
 
-    def require_room(self, name: str) -> None:
+    def require_capacity(self, name: str) -> None:
         """Raise ImageError for a name too many."""
         if (
             self.find(name) is None

@@ -21,7 +21,7 @@ STACK_SEPARATOR = ";"
 STACK_MAX = 8
 NAME_LENGTH_MAX = 255
 HUB = "docker.io"
-HUBS = (f"{HUB}/", f"index.{HUB}/")
+HUB_PREFIXES = (f"{HUB}/", f"index.{HUB}/")
 """What docker leaves out of a name, with the library/ after it."""
 HUB_HOSTS = (f"index.{HUB}", f"registry-1.{HUB}", "hub.docker.com")
 """By what Docker's tools and pages call the registry of names without one."""
@@ -74,7 +74,7 @@ def parse_image_name(text: str) -> ImageName:
             "letters, digits or the characters '._/-', starting with a letter or digit. "
             "A registry port may precede a '/'. The name sha256 is reserved for digests."
         )
-    if hub := next((hub for hub in HUBS if name.startswith(hub)), ""):
+    if hub := next((hub for hub in HUB_PREFIXES if name.startswith(hub)), ""):
         name = name.removeprefix(hub).removeprefix("library/")
     if colon and not _TAG.fullmatch(tag):
         raise ImageError(

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.notation.signal_names import is_systemds, signal_name
+from node.base.notation.signal_names import is_systemd_halt_signal, signal_name
 from node.containers.images import config as image_config
 from node.containers.images.archive import image_archive, oci
-from node.containers.images.archive.decompress import decompressed
-from node.containers.images.archive.entries import Bounds, Entry, inside
-from node.containers.images.archive.image_archive import PackedFile
+from node.containers.images.archive.decompress import open_decompressed
+from node.containers.images.archive.entries import ArchiveLimits, Entry, rebase_member
+from node.containers.images.archive.image_archive import ArchiveFile
 from node.containers.images.archive.layers import LayeredBuilder
 from node.containers.images.archive.oci import Layer
 from node.containers.images.archive.rootfs_builder import UNWRAPPED_NOTE, RootfsBuilder
@@ -30,11 +30,11 @@ from node.containers.images.errors import ArchiveError
 ROOTFS = b"rootfs"
 """Where LXC keeps a container's files, and Incus an image's, with what is said of them beside it."""
 
-Pulse = Callable[[], None]
+CancelCheck = Callable[[], None]
 """Called often. Raises once the result is not wanted any more."""
 
 
-class Content(msgspec.Struct, frozen=True):
+class UnpackedImage(msgspec.Struct, frozen=True):
     """What was put into a new root file system."""
 
     entries: list[Entry]
@@ -45,75 +45,79 @@ class Content(msgspec.Struct, frozen=True):
     """What was changed or left out."""
 
 
-Source = Callable[[Path, Pulse], Content]
+Source = Callable[[Path, CancelCheck], UnpackedImage]
 """Fills a root file system's folder, which it makes; raises ArchiveError."""
 
 
-def from_root_tar(archive: Path, bounds: Bounds) -> Source:
+def from_root_tar(archive: Path, bounds: ArchiveLimits) -> Source:
     """Return the source that unpacks a root file system's tar, such as another node's canonical one."""
-    return partial(_plain, archive, bounds)
+    return partial(_unpack_rootfs, archive, bounds)
 
 
-def from_archive(archive: Path, bounds: Bounds) -> Source:
-    def fill(rootfs: Path, pulse: Pulse) -> Content:
+def from_archive(archive: Path, bounds: ArchiveLimits) -> Source:
+    def fill(rootfs: Path, check_cancelled: CancelCheck) -> UnpackedImage:
         files = rootfs.with_name("packed")
         try:
-            with decompressed(archive, bounds, pulse) as content:
-                packed = image_archive.collect(TarReader(content).members(), files, bounds)
-            if packed is not None and (plan := oci.read(packed)) is not None:
-                return _layered(plan, rootfs, bounds, pulse)
+            with open_decompressed(archive, bounds, check_cancelled) as content:
+                archive_files = image_archive.collect(TarReader(content).members(), files, bounds)
+            if archive_files is not None and (plan := oci.read_image_plan(archive_files)) is not None:
+                return _unpack_layers(plan, rootfs, bounds, check_cancelled)
         finally:
             shutil.rmtree(files, ignore_errors=True)
-        return _plain(archive, bounds, rootfs, pulse)
+        return _unpack_rootfs(archive, bounds, rootfs, check_cancelled)
 
     return fill
 
 
-def from_layers(config: PackedFile, layers: Sequence[PackedFile], bounds: Bounds) -> Source:
+def from_layers(config: ArchiveFile, layers: Sequence[ArchiveFile], bounds: ArchiveLimits) -> Source:
 
-    def fill(rootfs: Path, pulse: Pulse) -> Content:
-        return _layered(oci.plan(config, layers), rootfs, bounds, pulse)
+    def fill(rootfs: Path, check_cancelled: CancelCheck) -> UnpackedImage:
+        return _unpack_layers(oci.make_plan(config, layers), rootfs, bounds, check_cancelled)
 
     return fill
 
 
-def _plain(archive: Path, bounds: Bounds, rootfs: Path, pulse: Pulse, folder: bytes = b"") -> Content:
+def _unpack_rootfs(
+    archive: Path, bounds: ArchiveLimits, rootfs: Path, check_cancelled: CancelCheck, directory: bytes = b""
+) -> UnpackedImage:
     """Unpack a root file system. `folder`: where it lies in the archive; found out, and then begun anew."""
     builder = RootfsBuilder(rootfs, bounds)
-    with decompressed(archive, bounds, pulse) as content:
+    with open_decompressed(archive, bounds, check_cancelled) as content:
         reader = TarReader(content)
         for member in reader.members():
-            if not folder or inside(folder, member, bounds):
+            if not directory or rebase_member(directory, member, bounds):
                 builder.add(member)
-        if not folder and builder.folder_with_all() == ROOTFS:
+        if not directory and builder.find_nested_root() == ROOTFS:
             shutil.rmtree(rootfs)
-            return _plain(archive, bounds, rootfs, pulse, ROOTFS)
-        if folder:
-            builder.notes.add(UNWRAPPED_NOTE, folder)
-        return Content(builder.finish(), image_config.decode(reader.config), notes=builder.notes.lines())
+            return _unpack_rootfs(archive, bounds, rootfs, check_cancelled, ROOTFS)
+        if directory:
+            builder.notes.add(UNWRAPPED_NOTE, directory)
+        return UnpackedImage(builder.finish(), image_config.decode(reader.config), notes=builder.notes.lines())
 
 
-def _layered(plan: oci.ImagePlan, rootfs: Path, bounds: Bounds, pulse: Pulse) -> Content:
+def _unpack_layers(
+    plan: oci.ImagePlan, rootfs: Path, bounds: ArchiveLimits, check_cancelled: CancelCheck
+) -> UnpackedImage:
     builder = LayeredBuilder(rootfs, bounds)
     for number, layer in enumerate(plan.layers, 1):
         builder.begin_layer()
         try:
-            _add_layer(builder, layer, bounds, pulse)
+            _add_layer(builder, layer, bounds, check_cancelled)
         except ArchiveError as error:
             raise ArchiveError(f"Cannot unpack layer {number} of {len(plan.layers)}. {error}") from error
     stop_signal = signal_name(plan.stop_signal)
-    if is_systemds(plan.stop_signal):
+    if is_systemd_halt_signal(plan.stop_signal):
         builder.notes.add(
             "the stop signal is systemd's (use --systemd if a script starts systemd)", plan.stop_signal.encode()
         )
     elif plan.stop_signal and not stop_signal:
         builder.notes.add("unsupported stop signal, replaced by TERM", plan.stop_signal.encode())
-    return Content(builder.finish(), plan.config, stop_signal, builder.notes.lines())
+    return UnpackedImage(builder.finish(), plan.config, stop_signal, builder.notes.lines())
 
 
-def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: Bounds, pulse: Pulse) -> None:
-    with decompressed(layer.file.path, bounds, pulse) as content:
-        hashing = _Hashing(content)
+def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: ArchiveLimits, check_cancelled: CancelCheck) -> None:
+    with open_decompressed(layer.file.path, bounds, check_cancelled) as content:
+        hashing = _HashingReader(content)
         for member in TarReader(hashing, needs_end_mark=False).members():
             builder.add(member)
     if hashing.digest != layer.content_digest:
@@ -122,7 +126,7 @@ def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: Bounds, pulse: Pul
         )
 
 
-class _Hashing:
+class _HashingReader:
     """Passes bytes on and keeps their digest."""
 
     def __init__(self, inner: ByteSource) -> None:
@@ -133,7 +137,7 @@ class _Hashing:
     def digest(self) -> str:
         return f"sha256:{self._digest.hexdigest()}"
 
-    def read(self, size: int, /) -> bytes:
-        content = self._inner.read(size)
+    def from_metadata(self, size: int, /) -> bytes:
+        content = self._inner.from_metadata(size)
         self._digest.update(content)
         return content

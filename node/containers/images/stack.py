@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from node.containers.images.archive.entries import CONTAINER_ID_MAX
-from node.containers.images.archive.links import follow
+from node.containers.images.archive.links import resolve_symlinks
 from node.containers.images.config import EMPTY, ImageConfig
 from node.containers.images.errors import ImageError
 
@@ -66,11 +66,11 @@ def real_path(roots: tuple[Path, ...], path: str) -> str | None:
     """Return what a path means in a container on these roots, whether or not it is there, without links and relative
     to the root; None for links without an end."""
 
-    def target_at(place: bytes) -> bytes | None:
-        topmost = _topmost(roots, os.fsdecode(place))
+    def target_at(entry_path: bytes) -> bytes | None:
+        topmost = _topmost(roots, os.fsdecode(entry_path))
         return os.readlink(os.fsencode(topmost)) if topmost is not None and topmost.is_symlink() else None
 
-    real = follow(os.fsencode(path), target_at)
+    real = resolve_symlinks(os.fsencode(path), target_at)
     return None if real is None else os.fsdecode(real)
 
 
@@ -89,9 +89,9 @@ def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
     return None
 
 
-def merged(roots: tuple[Path, ...], path: str) -> list[Path]:
+def merged_directories(roots: tuple[Path, ...], path: str) -> list[Path]:
     """Return the directories that are one in a container, at a path without links; topmost first."""
-    folders: list[Path] = []
+    directories: list[Path] = []
     for root in roots:
         full = str(root)
         for part in path.strip("/").split("/"):
@@ -99,10 +99,10 @@ def merged(roots: tuple[Path, ...], path: str) -> list[Path]:
             if not os.path.lexists(full):
                 break
             if not stat.S_ISDIR(os.lstat(full).st_mode):
-                return folders
+                return directories
         else:
-            folders.append(Path(full))
-    return folders
+            directories.append(Path(full))
+    return directories
 
 
 def _is_directory(path: Path) -> bool:
@@ -121,10 +121,10 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> User:
         entry = next((each for each in entries if each[2:3] == [name]), [name, "", name, "0", "", "/"])
     if entry is None or len(entry) < 6:
         raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
-    whose = f"User {wanted!r}"
-    gid = _id(whose, _group(roots, group) if group else entry[3])
+    subject = f"User {wanted!r}"
+    gid = _id(subject, _group(roots, group) if group else entry[3])
     groups = () if group else _groups_of(roots, entry[0], gid)
-    return User(_id(whose, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
+    return User(_id(subject, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
 
 
 def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:
@@ -142,9 +142,9 @@ def _group(roots: tuple[Path, ...], name: str) -> str:
     return entry[2]
 
 
-def _id(whose: str, text: str) -> int:
+def _id(subject: str, text: str) -> int:
     if not _NUMBER.fullmatch(text) or int(text) > CONTAINER_ID_MAX:
-        raise ImageError(f"{whose} has the invalid ID {text[:20]!r}. IDs must be between 0 and {CONTAINER_ID_MAX}.")
+        raise ImageError(f"{subject} has the invalid ID {text[:20]!r}. IDs must be between 0 and {CONTAINER_ID_MAX}.")
     return int(text)
 
 

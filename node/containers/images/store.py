@@ -32,14 +32,14 @@ from node.base.lazy_module import lazy_module
 from node.containers.images import build as image_build
 from node.containers.images import disk_layout
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import Bounds
-from node.containers.images.archive.image_archive import PackedFile
+from node.containers.images.archive.entries import ArchiveLimits
+from node.containers.images.archive.image_archive import ArchiveFile
 from node.containers.images.build import BuildRequest
 from node.containers.images.config import EMPTY, ImageConfig
-from node.containers.images.disk_layout import ImageFacts
+from node.containers.images.disk_layout import ImageMetadata
 from node.containers.images.downloads import OpenStream, SharedFetches, download
 from node.containers.images.errors import ArchiveError, ImageError, ImageInUse
-from node.containers.images.eviction import ImageSpace, UnusedImage, UseCounts
+from node.containers.images.eviction import ImageSpace, ImageUseCounts, UnusedImage
 from node.containers.images.reference import DIGEST_PREFIX, ImageName, is_digest, parse_digest, parse_image_name
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ DISK_BYTES_MAX = 64 << 30
 TAR_ENTRY_BYTES_MAX = 4 << 10
 """What an entry of a tar takes beside its content, with long names."""
 EXPORT = "an export"
-PULLS_KEPT_MAX = 4
+PARTIAL_PULLS_MAX = 4
 """Broken pulls whose parts wait for another try."""
 
 log = logs.get("images")
@@ -88,47 +88,51 @@ class ImageStore:
     `room.expendable` is asked, before an unused image makes room for another, whether the cluster can do without it.
     """
 
-    def __init__(self, folder: Path, bounds: Bounds | None = None, disk_bytes_max: int = DISK_BYTES_MAX) -> None:
-        self._folder = folder
-        self._incoming = folder / "incoming"
-        self._pulls = folder / "pulls"
-        bounds = bounds or Bounds()
+    def __init__(
+        self, directory: Path, bounds: ArchiveLimits | None = None, disk_bytes_max: int = DISK_BYTES_MAX
+    ) -> None:
+        self._directory = directory
+        self._incoming = directory / "incoming"
+        self._pulls = directory / "pulls"
+        bounds = bounds or ArchiveLimits()
         # What could never be kept is not unpacked to the end, nor read: while it is, it is on the disk.
         self._bounds = replace(bounds, total_bytes_max=min(bounds.total_bytes_max, disk_bytes_max))
-        self._packed_bytes_max = min(bounds.total_bytes_max, disk_bytes_max + bounds.entries_max * TAR_ENTRY_BYTES_MAX)
-        self._stored: dict[str, ImageFacts] = {}
+        self._archive_bytes_max = min(bounds.total_bytes_max, disk_bytes_max + bounds.entries_max * TAR_ENTRY_BYTES_MAX)
+        self._stored: dict[str, ImageMetadata] = {}
         self._names: dict[ImageName, str] = {}
-        self._uses = UseCounts(lambda digest: disk_layout.mark_used(self._folder / disk_layout.hex_of(digest)))
-        self.room = ImageSpace(disk_bytes_max, lambda: self.stored_bytes, self.idle, self.remove_idle)
+        self._uses = ImageUseCounts(lambda digest: disk_layout.mark_used(self._directory / disk_layout.hex_of(digest)))
+        self.space = ImageSpace(disk_bytes_max, lambda: self.stored_bytes, self.idle, self.remove_idle)
         self._building = False
-        self.removing: Callable[[Path], None] = lambda rootfs: None
+        self.on_remove: Callable[[Path], None] = lambda rootfs: None
         """Called in a thread before an image's files are removed."""
-        self.changed: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         """Called when other content is here than before."""
-        self._fetches = SharedFetches(self._incoming, self._packed_bytes_max)
-        self._changing = trio.Lock()
+        self._fetches = SharedFetches(self._incoming, self._archive_bytes_max)
+        self._index_lock = trio.Lock()
         self._builders = trio.CapacityLimiter(IMPORTS_AT_ONCE_MAX)
         self._serial = itertools.count()
         self._exporting: tuple[str, CanonicalTar] | None = None
 
     @classmethod
-    async def open(cls, folder: Path, bounds: Bounds | None = None, disk_bytes_max: int = DISK_BYTES_MAX) -> ImageStore:
+    async def open(
+        cls, directory: Path, bounds: ArchiveLimits | None = None, disk_bytes_max: int = DISK_BYTES_MAX
+    ) -> ImageStore:
         """Open the store at `folder`, created if absent; clears away what a crash left unfinished."""
-        store = cls(folder, bounds, disk_bytes_max)
-        await trio.to_thread.run_sync(store._read)
+        store = cls(directory, bounds, disk_bytes_max)
+        await trio.to_thread.run_sync(store._load)
         return store
 
     def images(self) -> list[Image]:
         """Return every name, then every image without one; sorted."""
         named = [self._image(self._stored[digest], name) for name, digest in sorted(self._names.items())]
-        bare = set(self._stored) - set(self._names.values())
-        return named + [self._image(self._stored[digest]) for digest in sorted(bare)]
+        unnamed = set(self._stored) - set(self._names.values())
+        return named + [self._image(self._stored[digest]) for digest in sorted(unnamed)]
 
     def resolve(self, reference: str) -> Image | None:
         """Return the image called NAME, NAME:TAG or sha256:DIGEST, None if absent; ImageError if it is no name."""
         if is_digest(reference):
-            facts = self._stored.get(reference)
-            return self._image(facts) if facts else None
+            metadata = self._stored.get(reference)
+            return self._image(metadata) if metadata else None
         name = parse_image_name(reference)
         digest = self._names.get(name)
         return self._image(self._stored[digest], name) if digest else None
@@ -136,9 +140,9 @@ class ImageStore:
     def rootfs(self, digest: str) -> Path:
         """Return the folder to mount read-only; `acquire` the image first."""
         self._require(digest)
-        return self._folder / disk_layout.hex_of(digest) / "rootfs"
+        return self._directory / disk_layout.hex_of(digest) / "rootfs"
 
-    def facts(self, digest: str) -> ImageFacts:
+    def metadata(self, digest: str) -> ImageMetadata:
         self._require(digest)
         return self._stored[digest]
 
@@ -146,17 +150,17 @@ class ImageStore:
         return digest in self._names.values()
 
     async def forget_name(self, name: str) -> None:
-        async with self._changing:
-            if (gone := parse_image_name(name)) in self._names:
-                await self._set_names({each: digest for each, digest in self._names.items() if each != gone})
+        async with self._index_lock:
+            if (removed := parse_image_name(name)) in self._names:
+                await self._set_names({each: digest for each, digest in self._names.items() if each != removed})
 
     def acquire(self, digest: str, user: str = "somebody") -> None:
         """Keep the image from being removed; one `release` for each. `user` is shown to people."""
         self._require(digest)
-        self._uses.begin(digest, user)
+        self._uses.acquire(digest, user)
 
     def release(self, digest: str, user: str = "somebody") -> None:
-        self._uses.end(digest, user)
+        self._uses.release(digest, user)
 
     def users(self, digest: str) -> list[str]:
         return self._uses.users(digest)
@@ -164,15 +168,15 @@ class ImageStore:
     def idle(self) -> list[UnusedImage]:
         """Return the images nobody uses, longest unused first."""
         unused = [
-            UnusedImage(digest, facts.size_bytes, self._uses.last_unix_s(digest), facts.fetched)
-            for digest, facts in self._stored.items()
+            UnusedImage(digest, metadata.size_bytes, self._uses.last_unix_s(digest), metadata.fetched)
+            for digest, metadata in self._stored.items()
             if digest not in self._uses
         ]
         return sorted(unused, key=lambda idle: idle.last_used_unix_s)
 
     @property
     def stored_bytes(self) -> int:
-        return sum(facts.size_bytes for facts in self._stored.values())
+        return sum(metadata.size_bytes for metadata in self._stored.values())
 
     def fetching(self) -> dict[str, tuple[int, int]]:
         """Return (bytes here, bytes in all, 0 if not known) of each image that is being fetched."""
@@ -186,48 +190,50 @@ class ImageStore:
         image_name = parse_image_name(name)
         archive = self._new_path("tar")
         try:
-            await download(archive, stream, self._packed_bytes_max)
-            return await self._adopt(sources.from_archive(archive, self._bounds), image_name)
+            await download(archive, stream, self._archive_bytes_max)
+            return await self._import_source(sources.from_archive(archive, self._bounds), image_name)
         finally:
-            await _in_thread_to_the_end(partial(archive.unlink, missing_ok=True))
+            await _run_in_thread_shielded(partial(archive.unlink, missing_ok=True))
 
     # --- from registries
 
     def pulled(self, key: str) -> Image | None:
-        pulled = next((facts for facts in self._stored.values() if key in facts.pulled), None)
+        pulled = next((metadata for metadata in self._stored.values() if key in metadata.pulled), None)
         return self._image(pulled) if pulled else None
 
     @property
     def pull_bytes_max(self) -> int:
-        return self._packed_bytes_max
+        return self._archive_bytes_max
 
-    def pull_folder(self, key: str) -> Path:
+    def pull_directory(self, key: str) -> Path:
         return self._pulls / key.replace("/", "-").replace(" ", "-").replace(":", "-")
 
-    async def make_room(self, size_bytes: int) -> None:
+    async def free_space(self, size_bytes: int) -> None:
         """Make room for this many bytes, or raise NoSpace."""
-        async with self.room.reserve(size_bytes):
+        async with self.space.reserve(size_bytes):
             pass
 
-    async def import_pulled(self, key: str, config: PackedFile, layers: Sequence[PackedFile]) -> Image:
+    async def import_pulled(self, key: str, config: ArchiveFile, layers: Sequence[ArchiveFile]) -> Image:
         """Store what was pulled; its parts go. Raises ArchiveError."""
-        folder = self.pull_folder(key)
-        image = await self._adopt(sources.from_layers(config, layers, self._bounds), None, pulled=(key,))
-        await _in_thread_to_the_end(partial(shutil.rmtree, folder, ignore_errors=True))
-        await _in_thread_to_the_end(partial(disk_layout.clear_old_pulls, self._pulls, PULLS_KEPT_MAX, folder))
+        directory = self.pull_directory(key)
+        image = await self._import_source(sources.from_layers(config, layers, self._bounds), None, pulled=(key,))
+        await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
+        await _run_in_thread_shielded(partial(disk_layout.clear_old_pulls, self._pulls, PARTIAL_PULLS_MAX, directory))
         return image
 
     async def mark_pulled(self, digest: str, key: str, stop_signal: str) -> None:
         """Remember what a registry calls an image that came from another node; ImageError."""
-        async with self._changing:
-            facts = self.facts(digest)
-            if key not in facts.pulled:
-                facts = msgspec.structs.replace(facts, pulled=(*facts.pulled, key), stop_signal=stop_signal)
-                await _in_thread_to_the_end(partial(disk_layout.write_facts, self._folder, facts))
-                self._stored[digest] = facts
-                self.changed()
+        async with self._index_lock:
+            metadata = self.metadata(digest)
+            if key not in metadata.pulled:
+                metadata = msgspec.structs.replace(metadata, pulled=(*metadata.pulled, key), stop_signal=stop_signal)
+                await _run_in_thread_shielded(partial(disk_layout.write_metadata, self._directory, metadata))
+                self._stored[digest] = metadata
+                self.on_change()
 
-    async def build(self, name: str, order: BuildRequest, settings: ImagesSection) -> AsyncGenerator[str | Image, None]:
+    async def build(
+        self, name: str, request: BuildRequest, settings: ImagesSection
+    ) -> AsyncGenerator[str | Image, None]:
         """Build what is ordered and store it under NAME[:TAG]; yield what is done meanwhile, then the image."""
         image_name = parse_image_name(name)
         archive, scratch = self._new_path("tar"), self._new_path("build")
@@ -235,59 +241,61 @@ class ImageStore:
             raise Busy("This node is already building an image. Wait for it to finish, or build on another node.")
         self._building = True
         try:
-            async with aclosing(image_build.build(order, archive, scratch, settings)) as told:
-                async for line in told:
+            async with aclosing(image_build.build(request, archive, scratch, settings)) as build_output:
+                async for line in build_output:
                     yield line
             yield "I: importing the image"
-            yield await self._adopt(sources.from_archive(archive, self._bounds), image_name)
+            yield await self._import_source(sources.from_archive(archive, self._bounds), image_name)
         finally:
             self._building = False
-            await _in_thread_to_the_end(partial(archive.unlink, missing_ok=True))
+            await _run_in_thread_shielded(partial(archive.unlink, missing_ok=True))
 
     async def remove(self, reference: str) -> None:
         """Remove a name, and the content with its last name; a digest removes all names.
 
         Raises ImageInUse while somebody uses the content, ImageError for what does not exist.
         """
-        async with self._changing:
+        async with self._index_lock:
             image = self.resolve(reference)
             if image is None:
                 raise ImageError(f"Image {reference!r} not found on this node.")
             all_names = self._names_of(image.digest)
-            gone = all_names if is_digest(reference) else {ImageName(image.name, image.tag)}
-            await self._drop(gone, image.digest if gone == all_names else None)
+            removed = all_names if is_digest(reference) else {ImageName(image.name, image.tag)}
+            await self._drop(removed, image.digest if removed == all_names else None)
 
     async def remove_idle(self, digest: str) -> bool:
-        async with self._changing:
+        async with self._index_lock:
             if digest not in self._stored or digest in self._uses:
                 return False
             await self._drop(self._names_of(digest), digest)
             return True
 
-    async def _drop(self, gone: set[ImageName], digest: str | None) -> None:
-        kept = {name: named for name, named in self._names.items() if name not in gone}
+    async def _drop(self, removed: set[ImageName], digest: str | None) -> None:
+        remaining = {name: named for name, named in self._names.items() if name not in removed}
         if digest is not None:
-            await self._remove_content(digest, kept)
-        await self._set_names(kept)
+            await self._remove_content(digest, remaining)
+        await self._set_names(remaining)
 
-    async def _remove_content(self, digest: str, kept: dict[ImageName, str]) -> None:
+    async def _remove_content(self, digest: str, remaining: dict[ImageName, str]) -> None:
         if digest in self._uses:
             raise ImageInUse(
                 f"Image {digest} is in use by {', '.join(self.users(digest)[:8])}. Stop its containers first."
             )
         # Out of the index first, with its names, so that nobody acquires it meanwhile.
-        facts, names = self._stored.pop(digest), self._names
-        self._names, self._exporting = kept, None
-        folder = self._folder / disk_layout.hex_of(digest)
+        metadata, names = self._stored.pop(digest), self._names
+        self._names, self._exporting = remaining, None
+        directory = self._directory / disk_layout.hex_of(digest)
         try:
-            await _in_thread_to_the_end(partial(self.removing, folder / "rootfs"))
-            doomed = await _in_thread_to_the_end(partial(disk_layout.withdraw, folder, self._incoming))
+            await _run_in_thread_shielded(partial(self.on_remove, directory / "rootfs"))
+            trash_path = await _run_in_thread_shielded(partial(disk_layout.unpublish, directory, self._incoming))
         except BaseException:
-            self._stored[digest], self._names = facts, names
+            self._stored[digest], self._names = metadata, names
             raise
         self._uses.forget(digest)
-        self.changed()
-        await _in_thread_to_the_end(partial(shutil.rmtree, doomed, ignore_errors=True))  # else at the next opening
+        self.on_change()
+        await _run_in_thread_shielded(
+            partial(shutil.rmtree, trash_path, ignore_errors=True)
+        )  # else at the next opening
 
     async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
         """Yield the canonical tar from a byte offset on, in pieces of about 1 MiB; the image is in use meanwhile."""
@@ -302,8 +310,8 @@ class ImageStore:
     async def _canonical_tar(self, digest: str) -> CanonicalTar:
         # A peer reads piece by piece; the list of entries is not to be read anew for each.
         if self._exporting is None or self._exporting[0] != digest:
-            folder = self.rootfs(digest).parent
-            tar = await trio.to_thread.run_sync(disk_layout.read_canonical_tar, folder, self._stored[digest])
+            directory = self.rootfs(digest).parent
+            tar = await trio.to_thread.run_sync(disk_layout.read_canonical_tar, directory, self._stored[digest])
             self._exporting = digest, tar
         return self._exporting[1]
 
@@ -317,18 +325,18 @@ class ImageStore:
         image_name = parse_image_name(name) if name else None
 
         async def store(archive: Path) -> None:
-            await self._adopt(sources.from_root_tar(archive, self._bounds), None, expected_digest=digest)
+            await self._import_source(sources.from_root_tar(archive, self._bounds), None, expected_digest=digest)
 
         while parse_digest(digest) not in self._stored:
-            async with self.room.reserve(size_bytes):
+            async with self.space.reserve(size_bytes):
                 pass  # Better no room before the transfer than after it.
             await self._fetches.fetch(disk_layout.hex_of(digest), open_stream, store, size_bytes)
-        async with self._changing:
+        async with self._index_lock:
             self._require(digest)
             await self._set_name(image_name, digest)
         return self._image(self._stored[digest], image_name)
 
-    async def _adopt(
+    async def _import_source(
         self,
         source: Source,
         name: ImageName | None,
@@ -336,35 +344,38 @@ class ImageStore:
         pulled: tuple[str, ...] = (),
     ) -> Image:
         """Build an image in a thread, check it, then store and name it; a cancelled or failed one leaves nothing."""
-        folder = self._new_path("image")
+        directory = self._new_path("image")
         fetched = expected_digest is not None
         check = trio.from_thread.check_cancelled
-        build = partial(disk_layout.build, folder, source, check, fetched=fetched, pulled=pulled)
+        build = partial(disk_layout.build, directory, source, check, fetched=fetched, pulled=pulled)
         try:
-            facts, content = await trio.to_thread.run_sync(build, limiter=self._builders)
-            if expected_digest not in (None, facts.digest):
-                raise ArchiveError(f"The image has the digest {facts.digest}, but {expected_digest} was expected.")
-            async with self.room.reserve(0 if facts.digest in self._stored else facts.size_bytes), self._changing:
-                facts = await self._publish(folder, facts)
-                await self._set_name(name, facts.digest)
+            metadata, content = await trio.to_thread.run_sync(build, limiter=self._builders)
+            if expected_digest not in (None, metadata.digest):
+                raise ArchiveError(f"The image has the digest {metadata.digest}, but {expected_digest} was expected.")
+            async with (
+                self.space.reserve(0 if metadata.digest in self._stored else metadata.size_bytes),
+                self._index_lock,
+            ):
+                metadata = await self._publish(directory, metadata)
+                await self._set_name(name, metadata.digest)
         finally:
-            await _in_thread_to_the_end(partial(shutil.rmtree, folder, ignore_errors=True))
-        return replace(self._image(facts, name), stop_signal=content.stop_signal, notes=content.notes)
+            await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
+        return replace(self._image(metadata, name), stop_signal=content.stop_signal, notes=content.notes)
 
-    async def _publish(self, folder: Path, fresh: ImageFacts) -> ImageFacts:
-        known = self._stored.get(fresh.digest)
-        written = await _in_thread_to_the_end(partial(disk_layout.publish, folder, self._folder, fresh))
-        facts = known or written
-        if known is not None:
+    async def _publish(self, directory: Path, fresh: ImageMetadata) -> ImageMetadata:
+        existing = self._stored.get(fresh.digest)
+        written = await _run_in_thread_shielded(partial(disk_layout.publish, directory, self._directory, fresh))
+        metadata = existing or written
+        if existing is not None:
             # Imported here now: this node is to keep it. Or a registry has it, too.
-            pulled = tuple(dict.fromkeys((*known.pulled, *fresh.pulled)))
-            facts = msgspec.structs.replace(known, fetched=known.fetched and fresh.fetched, pulled=pulled)
-            if facts != known:
-                await _in_thread_to_the_end(partial(disk_layout.write_facts, self._folder, facts))
-        self._stored[facts.digest] = facts
-        self._uses.touch(facts.digest)
-        self.changed()
-        return facts
+            pulled = tuple(dict.fromkeys((*existing.pulled, *fresh.pulled)))
+            metadata = msgspec.structs.replace(existing, fetched=existing.fetched and fresh.fetched, pulled=pulled)
+            if metadata != existing:
+                await _run_in_thread_shielded(partial(disk_layout.write_metadata, self._directory, metadata))
+        self._stored[metadata.digest] = metadata
+        self._uses.touch(metadata.digest)
+        self.on_change()
+        return metadata
 
     async def _set_name(self, name: ImageName | None, digest: str) -> None:
         if name and self._names.get(name) != digest:
@@ -372,35 +383,35 @@ class ImageStore:
 
     async def _set_names(self, names: dict[ImageName, str]) -> None:
         texts = {str(name): digest for name, digest in names.items()}
-        await _in_thread_to_the_end(partial(disk_layout.write_names, self._folder, texts))
+        await _run_in_thread_shielded(partial(disk_layout.write_names, self._directory, texts))
         self._names = names
 
-    def _read(self) -> None:
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    def _load(self) -> None:
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         disk_layout.clear_incoming(self._incoming)
-        for path in self._folder.iterdir():
-            facts = disk_layout.read_facts(path)
-            if facts is not None:
-                self._stored[facts.digest] = facts
-                self._uses.remember(facts.digest, disk_layout.last_used_unix_s(path))
+        for path in self._directory.iterdir():
+            metadata = disk_layout.read_metadata(path)
+            if metadata is not None:
+                self._stored[metadata.digest] = metadata
+                self._uses.set_last_used(metadata.digest, disk_layout.last_used_unix_s(path))
             elif is_digest(DIGEST_PREFIX + path.name):
                 log.warning("stored image is damaged and is treated as missing", path=str(path))
-        for text, digest in disk_layout.read_names(self._folder).items():
+        for text, digest in disk_layout.read_names(self._directory).items():
             if digest in self._stored:
                 self._names[parse_image_name(text)] = digest
 
-    def _image(self, facts: ImageFacts, name: ImageName | None = None) -> Image:
+    def _image(self, metadata: ImageMetadata, name: ImageName | None = None) -> Image:
         label = (name.name, name.tag) if name else ("", "")
         return Image(
             *label,
-            digest=facts.digest,
-            size_bytes=facts.size_bytes,
-            imported_unix_s=facts.imported_unix_s,
-            last_used_unix_s=self._uses.last_unix_s(facts.digest),
-            fetched=facts.fetched,
-            config=facts.config,
-            stop_signal=facts.stop_signal,
-            users=tuple(self.users(facts.digest)),
+            digest=metadata.digest,
+            size_bytes=metadata.size_bytes,
+            imported_unix_s=metadata.imported_unix_s,
+            last_used_unix_s=self._uses.last_unix_s(metadata.digest),
+            fetched=metadata.fetched,
+            config=metadata.config,
+            stop_signal=metadata.stop_signal,
+            users=tuple(self.users(metadata.digest)),
         )
 
     def _names_of(self, digest: str) -> set[ImageName]:
@@ -414,7 +425,7 @@ class ImageStore:
         return self._incoming / f"{next(self._serial)}.{suffix}"
 
 
-async def _in_thread_to_the_end(work: Callable[[], T]) -> T:
+async def _run_in_thread_shielded(work: Callable[[], T]) -> T:
     """Run what must not stop half-way, whether or not the caller is cancelled."""
     result: list[T] = []
     with trio.CancelScope(shield=True):

@@ -23,7 +23,7 @@ from node.containers.images.archive.decompress import ZSTD
 from node.containers.images.archive.tar_header import checksum_matches
 
 CHUNK_BYTES = 256 * 1024
-_UNPACK: dict[bytes, Callable[[], Any]] = {
+_DECOMPRESSORS: dict[bytes, Callable[[], Any]] = {
     b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),
     b"BZh": bz2.BZ2Decompressor,
     b"\xfd7zXZ\x00": lzma.LZMADecompressor,
@@ -38,16 +38,16 @@ def read(path: Path) -> Iterator[bytes]:
     try:
         if path.is_dir():
             os.listdir(path)
-            return _directory(path)
+            return _stream_directory(path)
         source = sys.stdin.buffer if str(path) == "-" else path.open("rb")
         first = source.read(CHUNK_BYTES)  # of a pipe it can be read only once
         _check_archive(path, first)
-        return _file(first, source, path)
+        return _stream_file(first, source, path)
     except OSError as error:
-        raise _bad(path, f"Cannot read the directory or tar archive: {error.strerror or error}.") from None
+        raise _invalid_path(path, f"Cannot read the directory or tar archive: {error.strerror or error}.") from None
 
 
-def _bad(path: Path, expected: str) -> InvalidValue:
+def _invalid_path(path: Path, expected: str) -> InvalidValue:
     return InvalidValue("path", str(path), f"{expected}")
 
 
@@ -56,42 +56,42 @@ def _check_archive(path: Path, first: bytes) -> None:
     if ZSTD.match(first):
         return
     if first.startswith(b"hsqs"):
-        raise _bad(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
-    make = next((make for magic, make in _UNPACK.items() if first.startswith(magic)), None)
+        raise _invalid_path(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
+    make = next((make for magic, make in _DECOMPRESSORS.items() if first.startswith(magic)), None)
     try:
         head = make().decompress(first, tarfile.BLOCKSIZE) if make else first[: tarfile.BLOCKSIZE]
     except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
-        raise _bad(path, f"The archive is damaged: {error}.") from None
+        raise _invalid_path(path, f"The archive is damaged: {error}.") from None
     if make and len(head) < tarfile.BLOCKSIZE:
         if len(first) < CHUNK_BYTES:
-            raise _bad(path, "The archive is truncated.")
+            raise _invalid_path(path, "The archive is truncated.")
         return
     if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
-        raise _bad(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
+        raise _invalid_path(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
 
 
-def _file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
+def _stream_file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
     try:
         with source:
             yield first
             while chunk := source.read(CHUNK_BYTES):
                 yield chunk
     except OSError as error:
-        raise _bad(path, f"Cannot read the file: {error.strerror or error}.") from None
+        raise _invalid_path(path, f"Cannot read the file: {error.strerror or error}.") from None
 
 
-def _directory(path: Path) -> Iterator[bytes]:
+def _stream_directory(path: Path) -> Iterator[bytes]:
     reader, writer = os.pipe()
-    trouble: list[OSError] = []
+    errors: list[OSError] = []
 
     def write() -> None:
         try:
             with os.fdopen(writer, "wb") as pipe, tarfile.open(fileobj=pipe, mode="w|", bufsize=CHUNK_BYTES) as tar:
-                tar.add(path, arcname=".", filter=partial(_plain, path))
+                tar.add(path, arcname=".", filter=partial(_normalize_entry, path))
         except BrokenPipeError:
             pass  # the reader gave up, and knows why
         except OSError as error:
-            trouble.append(error)
+            errors.append(error)
 
     thread = threading.Thread(target=write, daemon=True)
     thread.start()
@@ -99,12 +99,12 @@ def _directory(path: Path) -> Iterator[bytes]:
         while chunk := pipe.read(CHUNK_BYTES):
             yield chunk
     thread.join()
-    if trouble:
-        told = f"{trouble[0].filename}: {trouble[0].strerror}" if trouble[0].filename else trouble[0]
-        raise _bad(path, f"All files must be readable and must not change during the upload ({told}).")
+    if errors:
+        detail = f"{errors[0].filename}: {errors[0].strerror}" if errors[0].filename else errors[0]
+        raise _invalid_path(path, f"All files must be readable and must not change during the upload ({detail}).")
 
 
-def _plain(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _normalize_entry(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Leave devices out; what belongs to the importing user belongs to the image's root."""
     if entry.type in _SKIPPED_TYPES:
         return None

@@ -12,10 +12,10 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 
 INTERFACES = Path("/sys/class/net")
-SETTINGS = Path("/proc/sys/net")
+SYSCTL_NET = Path("/proc/sys/net")
 IP_TIMEOUT_S = 10
 MTU_DEFAULT = 1500
 NEIGHBOUR_RETRY_MS = 50
@@ -23,7 +23,7 @@ NEIGHBOUR_RETRY_MS = 50
 IFF_UP = 0x1
 ADDRESS_WAS_SET = "3"
 """NET_ADDR_SET of the kernel's include/uapi/linux/netdevice.h."""
-MARK = "containers of Fofoca"
+BRIDGE_ALIAS = "containers of Fofoca"
 """The alias of bridges that an agent has made."""
 
 
@@ -31,11 +31,11 @@ class NetworkError(Exception):
     """The host's network cannot do what is asked: names the bridge or the pool, and the reason."""
 
 
-class NothingFree(NetworkError):
+class PoolExhausted(NetworkError):
     """What was asked for exists, but all of it is in use."""
 
 
-class NetworkGone(NetworkError):
+class NetworkMissing(NetworkError):
     """Something has removed parts of the host's network that containers need. The agent puts them back."""
 
 
@@ -65,16 +65,16 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
         run_ip("link", "add", bridge, "type", "bridge")
     try:
         if not exists:
-            run_ip("link", "set", bridge, "alias", MARK)
+            run_ip("link", "set", bridge, "alias", BRIDGE_ALIAS)
         if any(":" in address for address in addresses):
-            _have_ipv6(bridge)
+            _enable_ipv6(bridge)
         for address in addresses:
             run_ip("address", "replace", address, "dev", bridge, *(("nodad",) if ":" in address else ()))
         if not exists:  # set by hand it doesn't follow its ports
             run_ip("link", "set", bridge, "mtu", str(mtu or uplink_mtu()))
         run_ip("link", "set", bridge, "up")
-        _keep_hardware_address(bridge)
-        _ask_soon_again(bridge)
+        _pin_mac_address(bridge)
+        _shorten_neighbour_retry(bridge)
     except NetworkError:
         if not exists:
             remove_interface(bridge)
@@ -88,19 +88,19 @@ def join_bridge(port: str, bridge: str) -> None:
         run_ip("link", "set", port, "master", bridge)
 
 
-def let_reach_itself(port: str) -> None:
+def enable_hairpin(port: str) -> None:
     """Let a container reach itself by an address that leads to it: with br_netfilter such packets don't leave the
     bridge, which returns none otherwise."""
     with suppress(OSError):  # it is gone, or not there yet
         (INTERFACES / port / "brport/hairpin_mode").write_text("1")
 
 
-def has_mark(bridge: str) -> bool:
+def is_agent_bridge(bridge: str) -> bool:
     """Whether an agent made this bridge."""
-    return text_of(INTERFACES / bridge / "ifalias").strip() == MARK
+    return read_text_or_empty(INTERFACES / bridge / "ifalias").strip() == BRIDGE_ALIAS
 
 
-def _keep_hardware_address(bridge: str) -> None:
+def _pin_mac_address(bridge: str) -> None:
     """Fix the bridge's hardware address at its present value.
 
     Until it is set, a bridge has the lowest address of its ports, so it may change with each container that comes or
@@ -110,27 +110,27 @@ def _keep_hardware_address(bridge: str) -> None:
         run_ip("link", "set", bridge, "address", (INTERFACES / bridge / "address").read_text().strip())
 
 
-def _have_ipv6(bridge: str) -> None:
+def _enable_ipv6(bridge: str) -> None:
     """Have IPv6 on the bridge also where the host switches it off for new links, or a VPN did for all."""
-    path = SETTINGS / "ipv6/conf" / bridge / "disable_ipv6"
+    path = SYSCTL_NET / "ipv6/conf" / bridge / "disable_ipv6"
     with suppress(OSError):  # then the address is refused, which says why
         if path.read_text().strip() != "0":
             path.write_text("0")
 
 
-def _ask_soon_again(bridge: str) -> None:
+def _shorten_neighbour_retry(bridge: str) -> None:
     """Have the kernel repeat questions for hardware addresses soon.
 
     Otherwise a container that is asked for before its link is up can't be reached for a second.
     """
     for family in ("ipv4", "ipv6"):
-        path = SETTINGS / family / "neigh" / bridge / "retrans_time_ms"
+        path = SYSCTL_NET / family / "neigh" / bridge / "retrans_time_ms"
         with suppress(OSError):  # no IPv6, or /proc/sys can't be written: then that second is lost at times
             path.write_text(str(NEIGHBOUR_RETRY_MS))
 
 
 def bridge_mtu(bridge: str) -> int:
-    return int(text_of(INTERFACES / bridge / "mtu") or MTU_DEFAULT)
+    return int(read_text_or_empty(INTERFACES / bridge / "mtu") or MTU_DEFAULT)
 
 
 def uplink_mtu(routes: Path = Path("/proc/net/route")) -> int:
@@ -142,37 +142,37 @@ def uplink_mtu(routes: Path = Path("/proc/net/route")) -> int:
 
 def has_ipv6() -> bool:
     """Whether the kernel has IPv6, and it is not switched off."""
-    return text_of(SETTINGS / "ipv6/conf/all/disable_ipv6").strip() == "0"
+    return read_text_or_empty(SYSCTL_NET / "ipv6/conf/all/disable_ipv6").strip() == "0"
 
 
-def not_forwarding(ipv6: bool) -> list[str]:
+def disabled_forwarding_sysctls(ipv6: bool) -> list[str]:
     """Return the settings, below net/, that keep the host from routing between its links."""
     names = ["ipv4/ip_forward", *(["ipv6/conf/all/forwarding"] if ipv6 else [])]
-    return [name for name in names if (SETTINGS / name).read_text().strip() != "1"]
+    return [name for name in names if (SYSCTL_NET / name).read_text().strip() != "1"]
 
 
-def forward(ipv6: bool) -> None:
+def enable_forwarding(ipv6: bool) -> None:
     """Let the host route between bridges and its own links. Raises NetworkError."""
     try:
-        for name in not_forwarding(ipv6):
+        for name in disabled_forwarding_sysctls(ipv6):
             if "ipv6" in name:
-                _keep_default_routes()
-            (SETTINGS / name).write_text("1")
+                _preserve_default_routes()
+            (SYSCTL_NET / name).write_text("1")
     except OSError as error:
         raise NetworkError(f"Cannot enable IP forwarding, which containers need for network access: {error}.") from None
 
 
-def _keep_default_routes() -> None:
+def _preserve_default_routes() -> None:
     """Keep the host's IPv6 default routes: a host that forwards drops those that routers advertise.
 
     Links have to accept them explicitly (accept_ra 2 in the kernel's ip-sysctl.rst). Of bridges only those that have
     such a route do: on others containers could advertise one. Raises OSError.
     """
-    learnt = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
-    for path in (SETTINGS / "ipv6/conf").glob("*/accept_ra"):
+    learned = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
+    for path in (SYSCTL_NET / "ipv6/conf").glob("*/accept_ra"):
         name = path.parent.name
         inner = any((INTERFACES / name / each).exists() for each in ("bridge", "brport"))
-        if name not in ("all", "default", "lo") and path.read_text().strip() == "1" and (not inner or name in learnt):
+        if name not in ("all", "default", "lo") and path.read_text().strip() == "1" and (not inner or name in learned):
             path.write_text("2")
 
 
@@ -181,7 +181,7 @@ def has_interface(name: str) -> bool:
 
 
 def is_up(name: str) -> bool:
-    return bool(int(text_of(INTERFACES / name / "flags") or "0", 16) & IFF_UP)
+    return bool(int(read_text_or_empty(INTERFACES / name / "flags") or "0", 16) & IFF_UP)
 
 
 def remove_interface(name: str) -> None:

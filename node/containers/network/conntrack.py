@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from itertools import product
 from typing import NamedTuple
 
-from node.containers.network.netlink import ACKNOWLEDGED, DUMP, NETFILTER, ask, attributes
+from node.containers.network.netlink import ACKNOWLEDGED, DUMP, NETFILTER, attributes, query_netlink
 
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
 _NESTED = 1 << 15
@@ -39,7 +39,7 @@ class _Flow(NamedTuple):
     """The body of the request that deletes the flow."""
 
 
-def forget_datagrams(backends: Collection[Endpoint]) -> None:
+def delete_udp_flows(backends: Collection[Endpoint]) -> None:
     """Delete the flows that lead to these backends. Port 0 matches every port. Raises OSError."""
     for address in {address for address, _ in backends}:
         packed = ip_address(address).packed
@@ -68,7 +68,7 @@ def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
     def endpoint(parts: Mapping[int, bytes], address: int, port: int) -> Endpoint:
         return str(ip_address(_nested(parts[_IP])[address])), int.from_bytes(_nested(parts[_PROTOCOL])[port], "big")
 
-    for message in [*ask(NETFILTER, _GET, DUMP, head + wanted)]:
+    for message in [*query_netlink(NETFILTER, _GET, DUMP, head + wanted)]:
         tuples = _nested(message[4:])
         original, reply = _nested(tuples[_ORIGINAL]), _nested(tuples[_REPLY])
         if _nested(original[_PROTOCOL])[1][0] == socket.IPPROTO_UDP:
@@ -78,7 +78,7 @@ def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
 
 def _delete(flow: _Flow) -> None:
     with suppress(FileNotFoundError):  # The flow has expired in the meantime.
-        list(ask(NETFILTER, _DELETE, ACKNOWLEDGED, flow.key))
+        list(query_netlink(NETFILTER, _DELETE, ACKNOWLEDGED, flow.key))
 
 
 def _is_local(family: int, address: str) -> bool:

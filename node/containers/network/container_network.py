@@ -26,15 +26,15 @@ from node.containers.network import known_cluster, rules
 from node.containers.network.bridges import (
     NetworkError,
     bridge_mtu,
+    enable_forwarding,
+    enable_hairpin,
     ensure_bridge,
-    forward,
     has_ipv6,
     join_bridge,
-    let_reach_itself,
     mac_address,
     run_ip,
 )
-from node.containers.network.conntrack import forget_datagrams, forget_misdirected
+from node.containers.network.conntrack import delete_udp_flows, forget_misdirected
 from node.containers.network.dns.names import DOMAIN
 from node.containers.network.dns.search_domains import search_domains
 from node.containers.network.host_networks import check_bridge, check_pool, host_routes
@@ -42,16 +42,16 @@ from node.containers.network.interface import NetworkSpec, host_end
 from node.containers.network.known_cluster import KnownCluster
 from node.containers.network.listening_ports import listening_ports
 from node.containers.network.nftables import Nftables
-from node.containers.network.pools import AddressPool, PortKey, PortPool, Range
+from node.containers.network.pools import AddressPool, AddressRange, PortKey, PortPool
 from node.containers.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.containers.network.services.service_addresses import POOL, AddressRoutes, ServiceAddresses
-from node.containers.network.services.service_ports import HURRY, Backend, Routes, udp_backends
+from node.containers.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
 from scheduler.model.spec.networking import HOST_NETWORK, MTU_MIN, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint
 
 DEFAULT_NETWORK = ""
 """The name of the network that every container is in."""
-REMEMBERED_S = 60.0
+SAVED_STATE_TTL_S = 60.0
 """For so long after its start an agent also uses what was saved of the cluster, until gossip has told everything."""
 
 log = logs.get("network")
@@ -61,16 +61,16 @@ log = logs.get("network")
 class NetworkSettings:
     """The operator's settings. `networks`: the node's own one under OWN, and others by name."""
 
-    networks: Mapping[str, tuple[str, Range]]
+    networks: Mapping[str, tuple[str, AddressRange]]
     cgroup_root: str
     published: range
-    picked: range
+    dynamic_ports: range
     classes: Mapping[str, str] = field(default_factory=dict)
     names: bool = True
     routed: bool = False
-    closed: tuple[int, ...] = ()
+    blocked_ports: tuple[int, ...] = ()
     """Ports of all nodes that no container may reach: the agents' own."""
-    inside: int = 0
+    internal_port: int = 0
     """A port at the gateways that all containers of this node may reach; 0: none."""
     services: str = POOL
     """The network of services' own addresses."""
@@ -88,7 +88,7 @@ def open_network(settings: NetworkSettings, directory: Path) -> ContainerNetwork
     return network
 
 
-def _check_networks(networks: Mapping[str, tuple[str, Range]]) -> None:
+def _check_networks(networks: Mapping[str, tuple[str, AddressRange]]) -> None:
     """Refuse bridges and pools that the host uses for something else."""
     routes = host_routes(every_table=True)
     for name, (bridge, range_) in networks.items():
@@ -108,39 +108,39 @@ class ContainerNetwork:
         networks = self._networks = settings.networks
         self._directory = directory
         self._records = AttachmentRecords(directory)
-        held, resting = self._records.attachments.values(), self._records.resting()
+        held, quarantined = self._records.attachments.values(), self._records.quarantined()
         self._pools = {
-            name: AddressPool(range_, _held_of(name, held), _within(range_, resting))
+            name: AddressPool(range_, _addresses_in(name, held), _within(range_, quarantined))
             for name, (_, range_) in networks.items()
         }
         keys = [port.key for each in held for port in each.ports]
-        self._ports = PortPool(settings.published, settings.picked, keys)
-        self._ended: set[str] = set()
+        self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
+        self._exited: set[str] = set()
         self._rule_loader = rule_loader
         # Changes of the cluster come from another thread, perhaps while all rules are made anew.
-        self._in_step = threading.Lock()
+        self._rules_lock = threading.Lock()
         self._remotes: set[rules.RemoteContainer] = set()
-        self._remembered, self._routes, self._addresses = known_cluster.read(directory)
+        self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
         self.service_addresses = ServiceAddresses(ip_network(settings.services))
-        self._remembered_until_s = time.monotonic() + REMEMBERED_S
+        self._saved_until_s = time.monotonic() + SAVED_STATE_TTL_S
         self._context = rules.RuleContext(
             table=f"fofoca_{hashlib.sha256(str(directory).encode()).hexdigest()[:10]}",
             bridges=tuple(bridge for bridge, _ in networks.values()),
             ranges=tuple(range_ for _, range_ in networks.values()),
             published=settings.published,
             routed=settings.routed,
-            closed=settings.closed,
-            inside=settings.inside,
+            blocked_ports=settings.blocked_ports,
+            internal_port=settings.internal_port,
             services=settings.services,
         )
-        self._context = self._following(self._remembered)
+        self._context = self._context_for(self._saved_cluster)
         self.names = settings.names
         """Whether a resolver answers on the bridges."""
-        self.loads = 0
+        self.load_count = 0
         """How often all rules were loaded."""
-        self.lacked_s = -inf
+        self.last_missing_s = -inf
         """When something was last missing, on the monotonic clock."""
-        self.changed: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         """Called when a container came or went."""
 
     def make_links(self) -> None:
@@ -149,32 +149,32 @@ class ContainerNetwork:
         _check_networks(self._networks)
         for bridge, range_ in self._networks.values():
             ensure_bridge(bridge, *range_.gateways)
-        forward(any(range_.network6 for _, range_ in self._networks.values()))
+        enable_forwarding(any(range_.network6 for _, range_ in self._networks.values()))
         # This host's own programs ask services, too, and not every host has a default route.
         run_ip("route", "replace", self._settings.services, "dev", self._networks[DEFAULT_NETWORK][0])
 
-    def join_links(self) -> None:
+    def restore_links(self) -> None:
         """Make links as above, and put the containers that run on them again. Raises NetworkError."""
         self.make_links()
         for attachment in [*self._records.attachments.values()]:
             for interface in attachment.interfaces:
                 join_bridge(interface.host_end, self._networks[interface.network][0])
-        self._let_reach_themselves()
+        self._enable_hairpins()
 
     # --- containers
 
     def recover(self, wanted: Iterable[str]) -> None:
         """Forget containers that are gone, and make all rules anew. Raises NetworkError."""
-        with self._in_step:
-            hurries, refuses = self._can_have(HURRY), self._can_have(rules.EARLY_REFUSAL)
-            self._context = replace(self._context, hurries=hurries, refuses=refuses)
-        kept = set(wanted)
+        with self._rules_lock:
+            hurries, refuses = self._kernel_supports(SYN_TIMEOUTS), self._kernel_supports(rules.EARLY_REFUSAL)
+            self._context = replace(self._context, has_syn_timeout=hurries, has_early_reject=refuses)
+        wanted_names = set(wanted)
         for each in [*self._records.attachments.values()]:
-            living = tuple(name for name in each.containers if name in kept)
+            living = tuple(name for name in each.containers if name in wanted_names)
             if not living:
                 self._forget(each.name)
             elif living != each.containers:
-                self._records.shrink(_without(each, set(each.containers) - kept))
+                self._records.shrink(_without(each, set(each.containers) - wanted_names))
         self.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
@@ -184,32 +184,32 @@ class ContainerNetwork:
         """
         if allocation.spec.network in ("none", HOST_NETWORK):
             return None
-        attachment = self._of(str(allocation.id)) or self._joined(allocation)
+        attachment = self._find_attachment(str(allocation.id)) or self._join_shared(allocation)
         if attachment is None:
             attachment = self._attach(allocation, allocation.spec.networking, owner_mark)
-            self.changed()
+            self.on_change()
         return self._spec(allocation, attachment)
 
-    def _of(self, name: str) -> Attachment | None:
+    def _find_attachment(self, name: str) -> Attachment | None:
         """Return a container's attachment, perhaps a shared one. Its own is tried first, which is quick."""
         attachment = self._records.attachments.get(name)
         if attachment is not None and name in attachment.containers:
             return attachment
         return next((each for each in self._records.attachments.values() if name in each.members), None)
 
-    def _joined(self, allocation: Allocation) -> Attachment | None:
+    def _join_shared(self, allocation: Allocation) -> Attachment | None:
         """Let a container share the network of another task of its gang, if both ask for that."""
         if allocation.spec.network != SHARED:
             return None
-        having = (each for each in self._records.attachments.values() if each.could_take(allocation.id))
-        attachment = next(having, None)
+        candidates = (each for each in self._records.attachments.values() if each.can_join(allocation.id))
+        attachment = next(candidates, None)
         if attachment is not None:
             attachment = msgspec.structs.replace(attachment, members=(*attachment.members, str(allocation.id)))
             self._records.put(attachment)
-            self.changed()
+            self.on_change()
         return attachment
 
-    def ended(self, name: str) -> None:
+    def release_exited(self, name: str) -> None:
         """Free the ports and the hardware address of a container whose processes have ended. Idempotent.
 
         The next container may need them before this one is removed. Its other addresses stay taken until then.
@@ -217,45 +217,45 @@ class ContainerNetwork:
         attachment = self._records.attachments.get(name)
         if attachment is None or attachment.members:
             return
-        self._ended.add(name)
+        self._exited.add(name)
         if not attachment.ports:
             return
         self._records.shrink(msgspec.structs.replace(attachment, ports=()))
-        self._ports.give_back(port.key for port in attachment.ports)
-        self._take_out(name, rules.unpublished(self._context.table, attachment))
+        self._ports.release(port.key for port in attachment.ports)
+        self._remove_rules(name, rules.unpublish_ports(self._context.table, attachment))
 
     def detach(self, name: str) -> None:
         """Free everything that a removed container had. Idempotent."""
-        attachment = self._of(name)
+        attachment = self._find_attachment(name)
         if attachment is None:
             return
         if attachment.containers != (name,):
             self._records.shrink(_without(attachment, {name}))
-            self.changed()
+            self.on_change()
             return
         self._forget(attachment.name)
-        self._take_out(name, rules.removed(self._context.table, attachment))
-        self.changed()
+        self._remove_rules(name, rules.remove_attachment(self._context.table, attachment))
+        self.on_change()
 
-    def _take_out(self, name: str, text: str) -> None:
+    def _remove_rules(self, name: str, text: str) -> None:
         try:
             self._rule_loader.run(text)
         except NetworkError as error:
             log.warning("cannot remove a container's rules, reloading all rules", container=name, why=str(error))
-            self._make_anew()
+            self._try_reload_rules()
 
     def attachments(self) -> Mapping[str, Attachment]:
         return self._records.attachments
 
     def endpoint_of(self, name: str) -> Endpoint:
-        attachment = self._of(name)
+        attachment = self._find_attachment(name)
         if attachment is None:
             return NO_ENDPOINT
         ports = tuple((port.protocol, port.host_port, port.port) for port in attachment.ports)
         return Endpoint(attachment.addresses, ports)
 
     def owner_at(self, address: str) -> Attachment | None:
-        return self._records.at(address)
+        return self._records.find_by_address(address)
 
     def remove(self) -> None:
         """Remove all rules: for a node that is taken down for good."""
@@ -263,56 +263,58 @@ class ContainerNetwork:
 
     # --- the cluster
 
-    def follow_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
+    def update_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
         """Know the pools and addresses of all nodes, this one's included. Raises NetworkError."""
         known = KnownCluster(frozenset(pools), frozenset(hosts))
-        if time.monotonic() < self._remembered_until_s:
-            known = KnownCluster(known.pools | self._remembered.pools, known.hosts | self._remembered.hosts)
-        with self._in_step:
-            context = self._following(known)
+        if time.monotonic() < self._saved_until_s:
+            known = KnownCluster(known.pools | self._saved_cluster.pools, known.hosts | self._saved_cluster.hosts)
+        with self._rules_lock:
+            context = self._context_for(known)
             if context != self._context:
                 self._rule_loader.run(rules.cluster_changed(context))
                 self._context = context
-                self._remember(known)
+                self._save_cluster(known)
 
-    def _following(self, known: KnownCluster) -> rules.RuleContext:
-        own = {str(each) for _, range_ in self._networks.values() for each in range_ if each is not None}
-        pools4, pools6 = _by_version(_apart(known.pools | own))
+    def _context_for(self, known: KnownCluster) -> rules.RuleContext:
+        local_pools = {str(each) for _, range_ in self._networks.values() for each in range_ if each is not None}
+        pools4, pools6 = _by_version(_merge_overlapping(known.pools | local_pools))
         hosts4, hosts6 = _by_version(known.hosts)
         return replace(self._context, pools4=pools4, pools6=pools6, hosts4=hosts4, hosts6=hosts6)
 
-    def _remember(self, known: KnownCluster) -> None:
+    def _save_cluster(self, known: KnownCluster) -> None:
         try:
             known_cluster.write(self._directory, known)
         except OSError as error:
             log.warning("cannot save the cluster's network state", why=str(error))
 
-    def follow_remotes(self, gone: Set[rules.RemoteContainer], come: Set[rules.RemoteContainer]) -> None:
+    def update_remotes(self, removed: Set[rules.RemoteContainer], added: Set[rules.RemoteContainer]) -> None:
         """Allow traffic with containers on other nodes whose owners also have some here. Raises NetworkError."""
-        with self._in_step:
-            gone, come = gone & self._remotes, come - self._remotes
-            if gone or come:
-                self._rule_loader.run(rules.remotes_changed(self._context.table, gone, come))
-                self._remotes -= gone
-                self._remotes |= come
+        with self._rules_lock:
+            removed, added = removed & self._remotes, added - self._remotes
+            if removed or added:
+                self._rule_loader.run(rules.remotes_changed(self._context.table, removed, added))
+                self._remotes -= removed
+                self._remotes |= added
 
-    def follow_services(self, routes: Routes, addresses: AddressRoutes) -> None:
+    def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
         """Lead the published ports and the addresses of services to these instances. Raises NetworkError."""
-        with self._in_step:
+        with self._rules_lock:
             before, after = (self._routes, self._addresses), (routes, addresses)
             if after == before:
                 return
             self._rule_loader.run(rules.services_changed(self._context, before, after))
             self._routes, self._addresses = after
-        self._let_reach_themselves()
-        led, leads = ({at for each in known.values() for at in each.backends} for known in (before[1], addresses))
+        self._enable_hairpins()
+        old_backends, new_backends = (
+            {at for each in known.values() for at in each.backends} for known in (before[1], addresses)
+        )
         old_udp, new_udp = udp_backends(before[0]), udp_backends(routes)
         # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
-        gone = led.union(*old_udp.values()) - leads.union(*new_udp.values())
-        gone = {each for each in gone if (each[0], 0) not in leads}
+        removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
+        removed = {each for each in removed if (each[0], 0) not in new_backends}
         self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
         try:
-            forget_datagrams(gone)
+            delete_udp_flows(removed)
             known_cluster.write_services(self._directory, routes, addresses)
         except OSError as error:
             log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
@@ -324,11 +326,11 @@ class ContainerNetwork:
         except OSError as error:
             log.warning("cannot reset UDP flows; existing clients may not reach a published port", why=str(error))
 
-    def _let_reach_themselves(self) -> None:
+    def _enable_hairpins(self) -> None:
         for address in {each for route in self._addresses.values() for each in route.instances}:
-            attachment = self._records.at(address)
+            attachment = self._records.find_by_address(address)
             if attachment is not None:
-                let_reach_itself(attachment.interfaces[0].host_end)
+                enable_hairpin(attachment.interfaces[0].host_end)
 
     # --- what this node is
 
@@ -351,39 +353,39 @@ class ContainerNetwork:
         return [gateway for each in self._context.ranges for gateway in (each.gateway, each.gateway6) if gateway]
 
     @property
-    def own_pools(self) -> list[str]:
+    def local_pools(self) -> list[str]:
         """The networks of the containers in this node's own network, which other nodes may route to."""
         return [str(each) for each in self._networks[DEFAULT_NETWORK][1] if each is not None]
 
-    def answer_names_at(self, port: int) -> None:
+    def set_dns_port(self, port: int) -> None:
         """Lead containers' questions for names to this port of the gateways. Raises NetworkError."""
-        if port != self._context.names_port:
-            with self._in_step:
-                self._context = replace(self._context, names_port=port)
+        if port != self._context.dns_port:
+            with self._rules_lock:
+                self._context = replace(self._context, dns_port=port)
             self.load_rules()
 
     def labels(self) -> dict[str, str]:
         """Return the network's features that jobs may ask for, as labels of the node."""
-        able = ["hosts", "isolation", "local-ports", "mac", "mtu", "publish"]
-        able += ["ipv6"] if self._networks[DEFAULT_NETWORK][1].network6 else []
-        able += ["rates"] if shutil.which("tc") else []
-        able += ["shared"] if shutil.which("unshare") and shutil.which("nsenter") else []
+        features = ["hosts", "isolation", "local-ports", "mac", "mtu", "publish"]
+        features += ["ipv6"] if self._networks[DEFAULT_NETWORK][1].network6 else []
+        features += ["rates"] if shutil.which("tc") else []
+        features += ["shared"] if shutil.which("unshare") and shutil.which("nsenter") else []
         named = sorted(set(self._networks) - {DEFAULT_NETWORK})
         mtu = bridge_mtu(self._networks[DEFAULT_NETWORK][0])
-        labels = {"network": ",".join(sorted(able)), "max.mtu": str(mtu)}
+        labels = {"network": ",".join(sorted(features)), "max.mtu": str(mtu)}
         labels |= {"networks": ",".join(named)} if named else {}
         return labels | ({"classes": ",".join(sorted(self._settings.classes))} if self._settings.classes else {})
 
     # --- inside
 
-    def _can_have(self, part: str) -> bool:
+    def _kernel_supports(self, part: str) -> bool:
         try:
             self._rule_loader.run(rules.probe(self._context.table, part))
         except NetworkError:
             return False
         return True
 
-    def _make_anew(self) -> None:
+    def _try_reload_rules(self) -> None:
         try:
             self.load_rules()
         except NetworkError as error:  # the container is gone all the same, and the next start tries again
@@ -391,9 +393,9 @@ class ContainerNetwork:
 
     def load_rules(self) -> None:
         """Make all rules anew, in one go. Raises NetworkError."""
-        with self._in_step:
+        with self._rules_lock:
             containers = [*self._records.attachments.values()]
-            self.loads += 1
+            self.load_count += 1
             services = self._routes, self._addresses
             self._rule_loader.run(rules.all_rules(self._context, containers, self._remotes, *services))
         self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
@@ -403,12 +405,12 @@ class ContainerNetwork:
         ports: tuple[PublishedPort, ...] = ()
         try:
             interfaces = tuple(
-                self._interface(name, network, index, requested.mac if index == 0 else "", _end_of(allocation))
+                self._interface(name, network, index, requested.mac if index == 0 else "", _link_owner(allocation))
                 for index, network in enumerate((DEFAULT_NETWORK, *requested.networks))
             )
             busy = listening_ports() if any(each.host_port for each in requested.publish) else frozenset[PortKey]()
-            for each in (*requested.publish, *self._ways_in(allocation)):
-                port = self._ports.take(each.protocol.value, each.host_port, busy, self._routes)
+            for each in (*requested.publish, *self._service_ports(allocation)):
+                port = self._ports.allocate(each.protocol.value, each.host_port, busy, self._routes)
                 ports += (PublishedPort(each.protocol.value, port, each.port),)
             attachment = Attachment(
                 name,
@@ -424,16 +426,16 @@ class ContainerNetwork:
                 gang_nodes=allocation.gang_nodes,
             )
             self._records.put(attachment)
-            self._let_in(attachment)
+            self._add_rules(attachment)
         except (NetworkError, OSError):
-            self._ports.give_back(port.key for port in ports)
+            self._ports.release(port.key for port in ports)
             self._forget(name)
             raise
         return attachment
 
-    def _let_in(self, attachment: Attachment) -> None:
+    def _add_rules(self, attachment: Attachment) -> None:
         try:
-            self._rule_loader.run(rules.added(self._context.table, attachment))
+            self._rule_loader.run(rules.add_attachment(self._context.table, attachment))
         except NetworkError as error:
             log.warning(
                 "cannot add a container's rules, reloading all rules", container=attachment.name, why=str(error)
@@ -442,7 +444,7 @@ class ContainerNetwork:
         else:
             self._redirect_udp(_udp_ports([attachment]))
 
-    def _ways_in(self, allocation: Allocation) -> tuple[Publish, ...]:
+    def _service_ports(self, allocation: Allocation) -> tuple[Publish, ...]:
         """Return the ports to publish for an instance whose own address means nothing to other nodes."""
         member = allocation.spec.service
         if member is None or self._settings.routed:
@@ -454,27 +456,27 @@ class ContainerNetwork:
             raise NetworkError(f"This node has no traffic class {requested.traffic_class!r}.")
         return self._settings.classes.get(requested.traffic_class, "")
 
-    def _interface(self, name: str, network: str, index: int, mac: str, end_of: str) -> Interface:
+    def _interface(self, name: str, network: str, index: int, mac: str, link_owner: str) -> Interface:
         if network not in self._pools:
             raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
-        end = host_end(f"{self._settings.cgroup_root}/{end_of}", index)
+        end = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
         mac = mac or mac_address(f"{name}/{network}" if network else name)
-        others = (each for each in self._records.attachments.values() if each.name not in self._ended)
+        others = (each for each in self._records.attachments.values() if each.name not in self._exited)
         used = [each.mac for other in others for each in other.interfaces]
         if mac in used:
             raise NetworkError(f"The MAC address {mac} is already in use on this node.")
-        address = pool.take(name, time.time())
+        address = pool.allocate(name, time.time())
         return Interface(network, end, address, pool.range.address6(address), mac)
 
     def _forget(self, name: str) -> None:
         for pool in self._pools.values():
-            pool.give_back(name, time.time())
+            pool.release(name, time.time())
         attachment = self._records.attachments.get(name)
         if attachment is not None:
-            self._ports.give_back(port.key for port in attachment.ports)
+            self._ports.release(port.key for port in attachment.ports)
         self._records.drop(name)
-        self._ended.discard(name)
+        self._exited.discard(name)
 
     def _spec(self, allocation: Allocation, attachment: Attachment) -> NetworkSpec:
         requested = allocation.spec.networking
@@ -519,25 +521,25 @@ def _group(name: str) -> str:
     return f"{name}.net"
 
 
-def _end_of(allocation: Allocation) -> str:
+def _link_owner(allocation: Allocation) -> str:
     return _group(str(allocation.id)) if allocation.spec.network == SHARED else str(allocation.id)
 
 
-def _without(attachment: Attachment, gone: set[str]) -> Attachment:
-    living = tuple(name for name in attachment.members if name not in gone)
-    return msgspec.structs.replace(attachment, members=living, left=(*attachment.left, *sorted(gone)))
+def _without(attachment: Attachment, removed: set[str]) -> Attachment:
+    living = tuple(name for name in attachment.members if name not in removed)
+    return msgspec.structs.replace(attachment, members=living, left=(*attachment.left, *sorted(removed)))
 
 
-def _held_of(network: str, attachments: Iterable[Attachment]) -> dict[str, str]:
+def _addresses_in(network: str, attachments: Iterable[Attachment]) -> dict[str, str]:
     return {each.name: one.address for each in attachments for one in each.interfaces if one.network == network}
 
 
-def _within(range_: Range, resting: Mapping[str, float]) -> dict[str, float]:
+def _within(range_: AddressRange, quarantined: Mapping[str, float]) -> dict[str, float]:
     first, last = range_.network[0], range_.network[-1]
-    return {address: until_s for address, until_s in resting.items() if first <= type(first)(address) <= last}
+    return {address: until_s for address, until_s in quarantined.items() if first <= type(first)(address) <= last}
 
 
-def _apart(pools: Iterable[str]) -> frozenset[str]:
+def _merge_overlapping(pools: Iterable[str]) -> frozenset[str]:
     """Merge pools that overlap: the kernel would refuse the whole set, and no node would be followed any more."""
     networks = [ip_network(each) for each in pools]
     four = collapse_addresses(each for each in networks if isinstance(each, IPv4Network))

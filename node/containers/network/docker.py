@@ -20,7 +20,7 @@ FORWARDED = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
 bypass the operator's own rules for Docker's published ports."""
 
 
-def let_through(bridges: Iterable[str]) -> bool:
+def allow_bridges(bridges: Iterable[str]) -> bool:
     """Add what is missing in Docker's chain, if there is one; return whether anything was. Raises NetworkError."""
     changed, groups = False, [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
     for program, present in _chains() if has_interface(LINK) else ():

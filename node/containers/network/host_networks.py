@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable
 from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
 from typing import Any, NamedTuple
 
-from node.containers.network.bridges import INTERFACES, NetworkError, has_mark, run_ip
+from node.containers.network.bridges import INTERFACES, NetworkError, is_agent_bridge, run_ip
 
 FORMER_DEFAULT = "br0"
 """The default of `runtime.bridge` in the first release."""
@@ -38,7 +38,7 @@ class HostBridge(NamedTuple):
     def has_containers(self) -> bool:
         return any(map(_CONTAINERS_PORT.fullmatch, self.ports))
 
-    def other_use(self, addresses: Iterable[str], *, may_have_ports: bool = False) -> str:
+    def conflicting_use(self, addresses: Iterable[str], *, may_have_ports: bool = False) -> str:
         """Return what else the host uses it for; "" if the agent may use it with these addresses."""
         if self.is_marked or self.has_containers:
             return ""
@@ -61,12 +61,12 @@ class HostRoute(NamedTuple):
 
 def find_bridge(name: str) -> HostBridge | None:
     """Return a bridge as it is now; None if there is none of this name. Raises NetworkError."""
-    folder = INTERFACES / name
-    if not (folder / "bridge").exists():
+    directory = INTERFACES / name
+    if not (directory / "bridge").exists():
         return None
-    known = [each for link in _ask("address", "show", "dev", name) for each in link.get("addr_info", ())]
+    known = [each for link in _ip_json("address", "show", "dev", name) for each in link.get("addr_info", ())]
     addresses = frozenset(f"{each['local']}/{each['prefixlen']}" for each in known if each["scope"] != "link")
-    return HostBridge(has_mark(name), addresses, frozenset(os.listdir(folder / "brif")))
+    return HostBridge(is_agent_bridge(name), addresses, frozenset(os.listdir(directory / "brif")))
 
 
 def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
@@ -82,7 +82,7 @@ def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
 def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_have_ports: bool = False) -> None:
     """Refuse a bridge that the host uses for something else. Raises NetworkError, which names the setting."""
     bridge = find_bridge(name)
-    if bridge is not None and (use := bridge.other_use(addresses, may_have_ports=may_have_ports)):
+    if bridge is not None and (use := bridge.conflicting_use(addresses, may_have_ports=may_have_ports)):
         raise NetworkError(
             f"{setting}: Cannot use bridge {name}: it {use}, which the container firewall would cut off. "
             "Choose an unused name, such as fofoca0, and the agent will create the bridge."
@@ -95,15 +95,15 @@ def check_pool(setting: str, address: str, bridge: str, routes: Iterable[HostRou
     `address`: the bridge's, with the length of its prefix. Raises NetworkError, which names the setting.
     """
     pool = ip_interface(address).network
-    for route in neighbours_in(pool, (each for each in routes if each.device != bridge)):
-        if not _left(route.device, address):
+    for route in conflicting_routes(pool, (each for each in routes if each.device != bridge)):
+        if not _release_from_old_bridge(route.device, address):
             raise NetworkError(
                 f"{setting}: The container pool {pool} overlaps {route.network}, which this host reaches through "
                 f"{route.device}. Choose a network that `ip route show table all` does not list."
             )
 
 
-def _left(former: str, address: str) -> bool:
+def _release_from_old_bridge(former: str, address: str) -> bool:
     """Take the address from the bridge of former settings. Raises NetworkError if containers are still on it."""
     bridge = find_bridge(former)
     if bridge is None or address not in bridge.addresses or not (bridge.is_marked or former == FORMER_DEFAULT):
@@ -119,11 +119,11 @@ def _left(former: str, address: str) -> bool:
 def host_routes(*, every_table: bool = False) -> list[HostRoute]:
     """Return the routes of this host's main table, or of all, but for default ones. Raises NetworkError."""
     where = ("table", "all") if every_table else ()
-    lines = [each for version in ("-4", "-6") for each in _ask(version, "route", "show", *where)]
+    lines = [each for version in ("-4", "-6") for each in _ip_json(version, "route", "show", *where)]
     return [_route(each) for each in lines if each["dst"] != "default" and each.get("type", "unicast") == "unicast"]
 
 
-def neighbours_in(pool: Network, routes: Iterable[HostRoute]) -> list[HostRoute]:
+def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostRoute]:
     """Return the host's routes to others at addresses of a pool.
 
     A route by a router to a much larger network does not count: a VPN may lead to all of 10.0.0.0/8.
@@ -141,6 +141,6 @@ def _route(line: dict[str, Any]) -> HostRoute:
     return HostRoute(ip_network(line["dst"]), line.get("dev", ""), via, protocol, protocol == "kernel" and not via)
 
 
-def _ask(*words: str) -> list[dict[str, Any]]:
+def _ip_json(*words: str) -> list[dict[str, Any]]:
     entries: list[dict[str, Any]] = json.loads(run_ip("-j", *words) or "[]")
     return entries

@@ -31,12 +31,12 @@ class KnownCluster(msgspec.Struct, frozen=True):
 
 def read(directory: Path) -> tuple[KnownCluster, Routes, AddressRoutes]:
     """Return the cluster, and where services' published ports and addresses led; nothing of what can't be read."""
-    routes = _saved(directory / ROUTES_FILE, list[tuple[PortKey, ServiceRoute]])
-    addresses = _saved(directory / ADDRESSES_FILE, AddressRoutes)
-    return _saved(directory / FILE, KnownCluster) or KnownCluster(), dict(routes or ()), addresses or {}
+    routes = _load(directory / ROUTES_FILE, list[tuple[PortKey, ServiceRoute]])
+    addresses = _load(directory / ADDRESSES_FILE, AddressRoutes)
+    return _load(directory / FILE, KnownCluster) or KnownCluster(), dict(routes or ()), addresses or {}
 
 
-def _saved(path: Path, type_: type[T]) -> T | None:
+def _load(path: Path, type_: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=type_)
     except (FileNotFoundError, msgspec.MsgspecError):

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
-from node.containers.network.rules import NAMES_PORT
+from node.base.host.durable_file import read_text_or_empty
+from node.containers.network.rules import DNS_PORT
 
 PROC_NET = Path("/proc/self/net")
 LISTENING, UNCONNECTED = "0A", "07"
@@ -21,7 +21,7 @@ LOOPBACK = re.compile(r"[0-9A-F]{6}7F|0{24}01000000|0000000000000000FFFF0000[0-9
 PORTS_NAMED_MAX = 3
 
 
-def instead_of(port: int, proc_net: Path) -> str:
+def unreachable_port_hint(port: int, proc_net: Path) -> str:
     """Say where programs listen that nobody reaches at this TCP port; "" where that explains nothing."""
     listened: dict[int, bool] = {}
     for table in ("tcp", "tcp6"):
@@ -29,7 +29,9 @@ def instead_of(port: int, proc_net: Path) -> str:
             listened[number] = listened.get(number, True) and LOOPBACK.fullmatch(address) is not None
     if port in listened:
         return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0" if listened[port] else ""
-    others = [str(each) for each, inside in sorted(listened.items()) if not inside][:PORTS_NAMED_MAX]
+    others = [str(each) for each, is_loopback_only in sorted(listened.items()) if not is_loopback_only][
+        :PORTS_NAMED_MAX
+    ]
     return f"nothing listens on that port, but a program listens on port {', '.join(others)}" if others else ""
 
 
@@ -38,21 +40,21 @@ def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
 
     Names at these `gateways` don't count: the rules never lead them elsewhere, so a service may have their port.
     """
-    ports, names = set(), {(_as_written(each), NAMES_PORT) for each in gateways}
+    ports, dns_sockets = set(), {(_proc_format(each), DNS_PORT) for each in gateways}
     for table in ("tcp", "tcp6", "udp", "udp6"):
         protocol, state = table[:3], LISTENING if table.startswith("tcp") else UNCONNECTED
-        ports |= {(protocol, number) for _, number in set(_listening(PROC_NET / table, state)) - names}
+        ports |= {(protocol, number) for _, number in set(_listening(PROC_NET / table, state)) - dns_sockets}
     return frozenset(ports)
 
 
-def _as_written(address: str) -> str:
+def _proc_format(address: str) -> str:
     """The kernel writes each four bytes as a number of this machine."""
     return "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", ip_address(address).packed))
 
 
 def _listening(table: Path, state: str) -> Iterator[tuple[str, int]]:
     """Yield addresses, as the kernel writes them, and ports."""
-    lines = text_of(table).splitlines()[1:]
+    lines = read_text_or_empty(table).splitlines()[1:]
     for words in map(str.split, lines):
         if words[3] == state:
             address, _, number = words[1].rpartition(":")

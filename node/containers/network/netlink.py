@@ -25,7 +25,7 @@ _PIECE_BYTES = 1 << 16
 _TIMEOUT_S = 5.0
 
 
-def table_number(family: int, name: str) -> int:
+def table_handle(family: int, name: str) -> int:
     """Return the kernel's number of an nftables table, which is a new one each time the table is made; 0: there is
     none.
 
@@ -34,10 +34,10 @@ def table_number(family: int, name: str) -> int:
     wanted = name.encode() + b"\0"
     attribute = struct.pack("=HH", 4 + len(wanted), _TABLE_NAME) + wanted + bytes(-len(wanted) % 4)
     try:
-        (answer,) = ask(NETFILTER, _GET_TABLE, _REQUEST, struct.pack("=BBH", family, 0, 0) + attribute)
+        (response,) = query_netlink(NETFILTER, _GET_TABLE, _REQUEST, struct.pack("=BBH", family, 0, 0) + attribute)
     except FileNotFoundError:
         return 0
-    return int.from_bytes(dict(attributes(answer[4:])).get(_TABLE_HANDLE, b""), "big")
+    return int.from_bytes(dict(attributes(response[4:])).get(_TABLE_HANDLE, b""), "big")
 
 
 def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
@@ -45,48 +45,48 @@ def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
         index = socket.if_nametoindex(interface)
     except OSError:
         return False
-    asked = struct.pack("=4BI", _family(address.version), 0, 0, 0, index)
+    request = struct.pack("=4BI", _family(address.version), 0, 0, 0, index)
     return any(
-        address.packed in (value for _, value in attributes(answer[8:]))
-        for answer in ask(ROUTE, _GET_ADDRESS, DUMP, asked)
+        address.packed in (value for _, value in attributes(response[8:]))
+        for response in query_netlink(ROUTE, _GET_ADDRESS, DUMP, request)
     )
 
 
 def count_routes(protocol: int) -> int:
     """Return how many routes of a protocol there are in the main table, of both versions of IP. Raises OSError."""
-    asked = (struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0) for version in (4, 6))
-    return sum(1 for each in asked for _ in ask(ROUTE, _GET_ROUTE, DUMP, each))
+    requests = (struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0) for version in (4, 6))
+    return sum(1 for each in requests for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, each))
 
 
 def _family(version: int) -> int:
     return socket.AF_INET if version == 4 else socket.AF_INET6
 
 
-def ask(family: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
     """Send a message of this kind, and yield the content of each that answers it. Raises OSError."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family) as asked:
-        asked.settimeout(_TIMEOUT_S)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family) as connection:
+        connection.settimeout(_TIMEOUT_S)
         if family == ROUTE:
-            asked.setsockopt(_SOL_NETLINK, _STRICT, 1)
-        asked.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
+            connection.setsockopt(_SOL_NETLINK, _STRICT, 1)
+        connection.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
-            piece, at = asked.recv(_PIECE_BYTES), 0
-            while at < len(piece):
-                length, kind, *_ = _HEADER.unpack_from(piece, at)
-                content = piece[at + _HEADER.size : at + length]
+            piece, offset = connection.recv(_PIECE_BYTES), 0
+            while offset < len(piece):
+                length, kind, *_ = _HEADER.unpack_from(piece, offset)
+                content = piece[offset + _HEADER.size : offset + length]
                 if kind == _ERROR and (number := -struct.unpack_from("=i", content)[0]):
                     raise OSError(number, os.strerror(number))
                 if kind == _DONE:
                     return
                 yield content
-                at += (length + 3) & ~3
+                offset += (length + 3) & ~3
             if flags != DUMP:
                 return
 
 
 def attributes(content: bytes) -> Iterator[tuple[int, bytes]]:
-    at = 0
-    while at + 4 <= len(content):
-        length, kind = struct.unpack_from("=HH", content, at)
-        yield kind, content[at + 4 : at + length]
-        at += max(4, (length + 3) & ~3)
+    offset = 0
+    while offset + 4 <= len(content):
+        length, kind = struct.unpack_from("=HH", content, offset)
+        yield kind, content[offset + 4 : offset + length]
+        offset += max(4, (length + 3) & ~3)

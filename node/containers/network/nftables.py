@@ -27,16 +27,16 @@ class Nftables:
 
     def run(self, text: str) -> None:
         """Carry out a whole text or nothing of it; raises RulesRefused with the first complaint."""
-        complaint = self._in_process(text) if self._library is not None else _by_command(text)
-        if complaint is not None:
-            raise RulesRefused(f"nftables rejected a rule: {' '.join(complaint.split())[:ERROR_LENGTH_MAX]}")
+        error_text = self._run_with_library(text) if self._library is not None else _run_with_command(text)
+        if error_text is not None:
+            raise RulesRefused(f"nftables rejected a rule: {' '.join(error_text.split())[:ERROR_LENGTH_MAX]}")
 
-    def _in_process(self, text: str) -> str | None:
+    def _run_with_library(self, text: str) -> str | None:
         assert self._library is not None
         with self._lock:
             failed = self._library.nft_run_cmd_from_buffer(self._context, text.encode())
-            complaint = self._library.nft_ctx_get_error_buffer(self._context)
-        return complaint.decode(errors="replace") if failed else None
+            error_text = self._library.nft_ctx_get_error_buffer(self._context)
+        return error_text.decode(errors="replace") if failed else None
 
 
 def _open_library() -> tuple[ctypes.CDLL | None, int | None]:
@@ -55,7 +55,7 @@ def _open_library() -> tuple[ctypes.CDLL | None, int | None]:
     return None, None
 
 
-def _by_command(text: str) -> str | None:
+def _run_with_command(text: str) -> str | None:
     if shutil.which("nft") is None:
         return "neither libnftables nor nft is installed. Install the nftables package."
     done = subprocess.run(

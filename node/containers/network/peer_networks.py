@@ -27,7 +27,7 @@ from node.base.errors import Busy, PeerError
 from node.containers.network.bridges import NetworkError
 from node.containers.network.container_network import ContainerNetwork
 from node.containers.network.dns.names import NameQuery, TaskAddresses
-from node.containers.network.routes import Routes, follow, leads_to, usable
+from node.containers.network.routes import Routes, has_route_to, sync_routes, usable
 from node.containers.network.rules import RemoteContainer
 from node.peers.rpc import Peers
 from scheduler.model.task import AllocationId
@@ -38,20 +38,20 @@ DIGESTS_MAX = 24
 """Bounded because a node may gossip only a thousand bytes in all."""
 POOLS_MAX = 8
 TASKS_MAX = 100_000
-OWNERS_REMEMBERED = 4096
+DIGEST_CACHE_SIZE = 4096
 CALL_TIMEOUT_S = 5.0
-AT_ONCE = 200
+BATCH_SIZE = 200
 ANSWERS_MAX = 5_000
 """More addresses than fit into any DNS answer."""
 SETTLE_S = 0.1
 RETRY_S = 1.0
-FOLLOW_AGAIN_S = 10.0
+RESYNC_INTERVAL_S = 10.0
 """The interval at which routes and rules are checked while no node's pools change."""
 
 log = logs.get("neighbours")
 
 
-class NetworkCard(msgspec.Struct, frozen=True, array_like=True):
+class NetworkStatus(msgspec.Struct, frozen=True, array_like=True):
     """What a node gossips about its containers' network. `many`: it has too many owners for `digests`, so ask it."""
 
     version: int
@@ -62,13 +62,13 @@ class NetworkCard(msgspec.Struct, frozen=True, array_like=True):
     many: bool = False
 
 
-_decode_card = msgspec.msgpack.Decoder(NetworkCard).decode
+_decode_status = msgspec.msgpack.Decoder(NetworkStatus).decode
 _decode_owners = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 _decode_tasks = msgspec.msgpack.Decoder(tuple[TaskAddresses, ...]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Way(NamedTuple):
+class _RemoteTask(NamedTuple):
     """How to reach a task of another node."""
 
     owner: str
@@ -76,27 +76,27 @@ class _Way(NamedTuple):
     address6: str
 
 
-class _Node(msgspec.Struct):
+class _PeerNode(msgspec.Struct):
     """Another node: its card, and its answer about the owners that it was asked for."""
 
-    card: NetworkCard
-    asked: tuple[int, frozenset[str]] | None = None
+    status: NetworkStatus
+    queried: tuple[int, frozenset[str]] | None = None
     tasks: tuple[TaskAddresses, ...] = ()
-    named: tuple[TaskAddresses, ...] = ()
+    resolvable: tuple[TaskAddresses, ...] = ()
     """Of these tasks, only the addresses that can be reached: programs try the first one they get."""
-    ways: tuple[_Way, ...] = ()
+    remote_tasks: tuple[_RemoteTask, ...] = ()
     """Of these tasks, only addresses in the node's own pools."""
     owners: frozenset[str] = frozenset()
-    let_in: frozenset[RemoteContainer] = frozenset()
+    admitted: frozenset[RemoteContainer] = frozenset()
     """Of these tasks, those that the firewall lets in, or is about to."""
-    moved: bool = False
+    is_dirty: bool = False
     """Whether `let_in` has to be computed again."""
 
 
-def pools_of(card: bytes) -> tuple[str, ...]:
+def pools_of(status: bytes) -> tuple[str, ...]:
     """Return the pools that a node's gossiped card names; none where it can't be understood."""
     try:
-        return _decode_card(card).pools
+        return _decode_status(status).pools
     except msgspec.MsgspecError:
         return ()
 
@@ -118,67 +118,69 @@ class PeerNetworks:
         self._address = address
         self._routed = routed
         self._version = boot_epoch << 20
-        self._nodes: dict[str, _Node] = {}
-        self._to_ask: dict[str, None] = {}
+        self._nodes: dict[str, _PeerNode] = {}
+        self._to_query: dict[str, None] = {}
         """Nodes that may have news about this node's owners."""
-        self._asked_for = frozenset[str]()
-        self._named: dict[int, dict[int, tuple[TaskAddresses, ...]]] = {}
+        self._queried_owners = frozenset[str]()
+        self._tasks_by_job: dict[int, dict[int, tuple[TaskAddresses, ...]]] = {}
         """Tasks on other nodes, by job and index."""
         self._marks: dict[str, int] = {}
-        self._moved_nodes: list[_Node] = []
-        self._let_in: Counter[RemoteContainer] = Counter()
+        self._dirty_nodes: list[_PeerNode] = []
+        self._admitted: Counter[RemoteContainer] = Counter()
         """How many nodes report each container."""
-        self._untold: set[RemoteContainer] = set()
+        self._pending_rules: set[RemoteContainer] = set()
         """Containers for which the firewall still has to be changed."""
-        self._moved = True
-        self._followed_s = -inf
+        self._needs_sync = True
+        self._synced_s = -inf
         self._wake = trio.Event()
         self.routes = 0
         """How many routes to other nodes' containers there should be."""
-        self._left_out = frozenset[str]()
-        peers.register(METHOD, self._on_asked)
+        self._unrouted_pools = frozenset[str]()
+        peers.register(METHOD, self._on_tasks_request)
 
     # --- what others ask
 
     def tasks_of(self, query: NameQuery) -> Iterator[TaskAddresses]:
         """Yield a job's tasks with a network that run here, and those elsewhere if its owner has some here."""
-        yield from (each for each in self._own() if each.job == query.job)
-        named = self._named.get(query.job, {})
+        yield from (each for each in self._local_tasks() if each.job == query.job)
+        named = self._tasks_by_job.get(query.job, {})
         for index in sorted(named)[:ANSWERS_MAX] if query.index is None else (query.index,):
             yield from named.get(index, ())
 
-    def _take(self, node: _Node, tasks: tuple[TaskAddresses, ...]) -> None:
+    def _set_tasks(self, node: _PeerNode, tasks: tuple[TaskAddresses, ...]) -> None:
         if not tasks and not node.tasks:
             return
-        reached = [pool for pool in node.card.pools[:POOLS_MAX] if leads_to(pool)] if tasks else []
-        for each in node.named:
+        reached = [pool for pool in node.status.pools[:POOLS_MAX] if has_route_to(pool)] if tasks else []
+        for each in node.resolvable:
             self._forget_name(each)
         node.tasks = tasks
-        node.named = tasks if len(reached) == len(node.card.pools) else tuple(_reached(tasks, reached))
-        for each in node.named:
-            indices = self._named.setdefault(each.job, {})
+        node.resolvable = (
+            tasks if len(reached) == len(node.status.pools) else tuple(_with_reachable_addresses(tasks, reached))
+        )
+        for each in node.resolvable:
+            indices = self._tasks_by_job.setdefault(each.job, {})
             indices[each.index] = (*indices.get(each.index, ()), each)
         node.owners = frozenset(each.owner for each in tasks)
-        self._move(node)
+        self._refresh_node(node)
 
     def _forget_name(self, task: TaskAddresses) -> None:
-        indices = self._named[task.job]
+        indices = self._tasks_by_job[task.job]
         indices[task.index] = tuple(each for each in indices[task.index] if each is not task)
         if not indices[task.index]:
             del indices[task.index]
         if not indices:
-            del self._named[task.job]
+            del self._tasks_by_job[task.job]
 
-    def _move(self, node: _Node) -> None:
-        node.ways = tuple(_ways(node))
-        self._let_in_anew(node)
+    def _refresh_node(self, node: _PeerNode) -> None:
+        node.remote_tasks = tuple(_remote_tasks(node))
+        self._mark_dirty(node)
 
-    def _let_in_anew(self, node: _Node) -> None:
-        if not node.moved:
-            node.moved = True
-            self._moved_nodes.append(node)
+    def _mark_dirty(self, node: _PeerNode) -> None:
+        if not node.is_dirty:
+            node.is_dirty = True
+            self._dirty_nodes.append(node)
 
-    def changed(self) -> None:
+    def on_containers_changed(self) -> None:
         """Tell the other nodes soon that a container came or went, if they can reach containers here."""
         self._version += self._routed
         self._wake.set()
@@ -195,30 +197,30 @@ class PeerNetworks:
         if change.value is None:
             self._forget(change.name)
         else:
-            self.heard(change.name, change.value)
+            self.apply_status(change.name, change.value)
 
     def _forget(self, name: str) -> None:
         node = self._nodes.pop(name, None)
         if node is not None:
-            self._take(node, ())
-            self._moved = True
+            self._set_tasks(node, ())
+            self._needs_sync = True
             self._wake.set()
 
-    def heard(self, name: str, value: bytes) -> None:
+    def apply_status(self, name: str, value: bytes) -> None:
         try:
-            card = _decode_card(value)
-            usable(dict.fromkeys(card.pools, card.address))
+            status = _decode_status(value)
+            usable(dict.fromkeys(status.pools, status.address))
         except (msgspec.MsgspecError, ValueError) as error:
             log.warning("cannot decode a node's network status", node=name, why=str(error))
             return
-        node = self._nodes.setdefault(name, _Node(card))
-        former, node.card = node.card, card
-        self._to_ask[name] = None
-        if former is card or _place(former) != _place(card):
-            self._move(node)
-            self._moved = True
+        node = self._nodes.setdefault(name, _PeerNode(status))
+        previous, node.status = node.status, status
+        self._to_query[name] = None
+        if previous is status or _routing_fields(previous) != _routing_fields(status):
+            self._refresh_node(node)
+            self._needs_sync = True
             self._wake.set()
-        elif node.asked is not None or self._common(self._owners(), card):
+        elif node.queried is not None or self._common(self._owners(), status):
             self._wake.set()
 
     # --- the work
@@ -227,71 +229,71 @@ class PeerNetworks:
         """Publish this node's card and follow the others', until cancelled."""
         while True:
             self._wake = trio.Event()
-            self._tell()
-            if self._moved or trio.current_time() >= self._followed_s + FOLLOW_AGAIN_S:
-                self._moved, self._followed_s = False, trio.current_time()
-                await trio.to_thread.run_sync(self._follow_cluster)
-            settled = not self._routed or await self._ask_all()
+            self._publish_status()
+            if self._needs_sync or trio.current_time() >= self._synced_s + RESYNC_INTERVAL_S:
+                self._needs_sync, self._synced_s = False, trio.current_time()
+                await trio.to_thread.run_sync(self._sync_cluster)
+            settled = not self._routed or await self._query_all()
             if self._routed:
-                await self._follow_remotes()
+                await self._sync_remotes()
             with trio.move_on_after(inf if settled else RETRY_S):
                 await self._wake.wait()
             await trio.sleep(SETTLE_S)
 
-    def follow_again(self) -> None:
-        self._moved = True
+    def request_sync(self) -> None:
+        self._needs_sync = True
         self._wake.set()
 
-    def _tell(self) -> None:
+    def _publish_status(self) -> None:
         try:
-            self._publish(KEY, _encode(self.card()))
+            self._publish(KEY, _encode(self.status()))
         except InvalidState as error:
             log.error("cannot gossip this node's network status, remove labels to free space", why=str(error))
 
-    def card(self) -> NetworkCard:
+    def status(self) -> NetworkStatus:
         digests = sorted({_digest(owner) for owner in self._owners()}) if self._routed else []
         many = len(digests) > DIGESTS_MAX
-        pools = tuple(self._network.own_pools)
-        return NetworkCard(self._version, self._address, pools, self._routed, () if many else tuple(digests), many)
+        pools = tuple(self._network.local_pools)
+        return NetworkStatus(self._version, self._address, pools, self._routed, () if many else tuple(digests), many)
 
     def _owners(self) -> frozenset[str]:
         return frozenset(each.owner for each in self._network.attachments().values())
 
-    def _own(self) -> Iterator[TaskAddresses]:
+    def _local_tasks(self) -> Iterator[TaskAddresses]:
         for attachment in self._network.attachments().values():
             for id_ in map(AllocationId.parse, attachment.containers):
                 yield TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses)
 
-    def _follow_cluster(self) -> None:
-        cards = [node.card for node in list(self._nodes.values())]
-        routed = [card for card in cards if card.routed and self._routed]
-        pools = [pool for card in routed for pool in card.pools[:POOLS_MAX]]
+    def _sync_cluster(self) -> None:
+        statuses = [node.status for node in list(self._nodes.values())]
+        routed = [status for status in statuses if status.routed and self._routed]
+        pools = [pool for status in routed for pool in status.pools[:POOLS_MAX]]
         try:
-            self._network.follow_cluster(pools, {self._address, *(card.address for card in cards)})
+            self._network.update_cluster(pools, {self._address, *(status.address for status in statuses)})
             if self._routed:
-                self._follow_routes({pool: card.address for card in routed for pool in card.pools[:POOLS_MAX]})
+                self._sync_routes({pool: status.address for status in routed for pool in status.pools[:POOLS_MAX]})
         except NetworkError as error:
-            self._moved = True
+            self._needs_sync = True
             log.error("cannot apply the cluster's network state", why=str(error))
 
-    def _follow_routes(self, wanted: Routes) -> None:
-        possible = follow(wanted)
+    def _sync_routes(self, wanted: Routes) -> None:
+        possible = sync_routes(wanted)
         self.routes = len(possible)
-        left_out = frozenset(usable(wanted).keys() - possible.keys())
-        if left_out - self._left_out:
-            log.warning("not routing to other nodes' pools that overlap this host's networks", pools=left_out)
-        self._left_out = left_out
+        unrouted = frozenset(usable(wanted).keys() - possible.keys())
+        if unrouted - self._unrouted_pools:
+            log.warning("not routing to other nodes' pools that overlap this host's networks", pools=unrouted)
+        self._unrouted_pools = unrouted
 
-    async def _ask_all(self) -> bool:
+    async def _query_all(self) -> bool:
         """Ask all nodes that have news of this node's owners; return whether all of them answered."""
         owners = self._owners()
-        if owners != self._asked_for:
-            self._asked_for, self._to_ask = owners, dict.fromkeys(self._nodes)
-        names, self._to_ask = self._to_ask, {}
+        if owners != self._queried_owners:
+            self._queried_owners, self._to_query = owners, dict.fromkeys(self._nodes)
+        names, self._to_query = self._to_query, {}
 
-        async def ask(name: str, node: _Node, common: frozenset[str]) -> None:
-            if not await self._ask(name, node, common):
-                self._to_ask[name] = None
+        async def query_node(name: str, node: _PeerNode, common: frozenset[str]) -> None:
+            if not await self._query(name, node, common):
+                self._to_query[name] = None
                 unanswered.append(name)
 
         unanswered: list[str] = []
@@ -300,90 +302,90 @@ class PeerNetworks:
                 node = self._nodes.get(name)
                 if node is None:
                     continue
-                common = self._common(owners, node.card)
+                common = self._common(owners, node.status)
                 if not common:
-                    node.asked = None
-                    self._take(node, ())
-                elif node.asked != (node.card.version, common):
-                    nursery.start_soon(ask, name, node, common)
+                    node.queried = None
+                    self._set_tasks(node, ())
+                elif node.queried != (node.status.version, common):
+                    nursery.start_soon(query_node, name, node, common)
         return not unanswered
 
-    def _common(self, owners: frozenset[str], card: NetworkCard) -> frozenset[str]:
+    def _common(self, owners: frozenset[str], status: NetworkStatus) -> frozenset[str]:
         """Return the owners with containers on both nodes; none if neither node can reach the other's containers."""
-        if not (self._routed and card.routed):
+        if not (self._routed and status.routed):
             return frozenset()
-        return frozenset(each for each in owners if card.many or _digest(each) in card.digests)
+        return frozenset(each for each in owners if status.many or _digest(each) in status.digests)
 
-    async def _ask(self, name: str, node: _Node, owners: frozenset[str]) -> bool:
-        version = node.card.version
+    async def _query(self, name: str, node: _PeerNode, owners: frozenset[str]) -> bool:
+        version = node.status.version
         try:
-            answer = await self._peers.call(name, METHOD, _encode(tuple(owners)), CALL_TIMEOUT_S)
-            tasks = tuple(each for each in _decode_tasks(answer) if each.owner in owners)[:TASKS_MAX]
+            response = await self._peers.call(name, METHOD, _encode(tuple(owners)), CALL_TIMEOUT_S)
+            tasks = tuple(each for each in _decode_tasks(response) if each.owner in owners)[:TASKS_MAX]
         except (PeerError, Busy, msgspec.MsgspecError) as error:
             log.debug("cannot fetch a node's tasks", node=name, why=str(error))
             return False
         if self._nodes.get(name) is node:  # it was not forgotten meanwhile
-            self._take(node, tasks)
-            node.asked = (version, owners)
+            self._set_tasks(node, tasks)
+            node.queried = (version, owners)
         return True
 
-    async def _follow_remotes(self) -> None:
+    async def _sync_remotes(self) -> None:
         marks = {each.owner: each.owner_mark for each in self._network.attachments().values()}
         if marks != self._marks:
-            changed = {owner for owner, _ in marks.items() ^ self._marks.items()}
+            on_containers_changed = {owner for owner, _ in marks.items() ^ self._marks.items()}
             self._marks = marks
             for node in self._nodes.values():
-                if not changed.isdisjoint(node.owners):
-                    self._let_in_anew(node)
+                if not on_containers_changed.isdisjoint(node.owners):
+                    self._mark_dirty(node)
         # In parts, so that the agent's other tasks get their turn.
-        while self._moved_nodes:
-            self._count(self._moved_nodes.pop())
-            if len(self._moved_nodes) % AT_ONCE == 0:
+        while self._dirty_nodes:
+            self._recompute_admitted(self._dirty_nodes.pop())
+            if len(self._dirty_nodes) % BATCH_SIZE == 0:
                 await trio.lowlevel.checkpoint()
         # Old ones are removed first: a new one may have an address of theirs.
-        untold = sorted(self._untold, key=self._let_in.__contains__)
+        pending = sorted(self._pending_rules, key=self._admitted.__contains__)
         try:
-            for first in range(0, len(untold), AT_ONCE):
-                part = set(untold[first : first + AT_ONCE])
-                come = part & self._let_in.keys()
-                self._network.follow_remotes(part - come, come)
-                self._untold -= part
+            for first in range(0, len(pending), BATCH_SIZE):
+                part = set(pending[first : first + BATCH_SIZE])
+                added = part & self._admitted.keys()
+                self._network.update_remotes(part - added, added)
+                self._pending_rules -= part
                 await trio.lowlevel.checkpoint()
         except NetworkError as error:
             log.error("cannot admit other nodes' containers to the firewall", why=str(error))
 
-    def _count(self, node: _Node) -> None:
-        former, node.moved = node.let_in, False
-        node.let_in = frozenset(
-            RemoteContainer(self._marks[way.owner], way.address, way.address6)
-            for way in node.ways
-            if way.owner in self._marks
+    def _recompute_admitted(self, node: _PeerNode) -> None:
+        previous, node.is_dirty = node.admitted, False
+        node.admitted = frozenset(
+            RemoteContainer(self._marks[task.owner], task.address, task.address6)
+            for task in node.remote_tasks
+            if task.owner in self._marks
         )
-        for each in node.let_in - former:
-            self._let_in[each] += 1
-        for each in former - node.let_in:
-            self._let_in[each] -= 1
-            if not self._let_in[each]:
-                del self._let_in[each]
-        self._untold |= former ^ node.let_in
+        for each in node.admitted - previous:
+            self._admitted[each] += 1
+        for each in previous - node.admitted:
+            self._admitted[each] -= 1
+            if not self._admitted[each]:
+                del self._admitted[each]
+        self._pending_rules |= previous ^ node.admitted
 
-    async def _on_asked(self, sender: str, payload: bytes) -> bytes:
+    async def _on_tasks_request(self, sender: str, payload: bytes) -> bytes:
         owners = frozenset(_decode_owners(payload))
-        return _encode([each for each in self._own() if each.owner in owners])
+        return _encode([each for each in self._local_tasks() if each.owner in owners])
 
 
-def _ways(node: _Node) -> Iterator[_Way]:
+def _remote_tasks(node: _PeerNode) -> Iterator[_RemoteTask]:
     """Accept only addresses in the pools of a node's own card: no node speaks for another's containers."""
-    pools = [ip_network(pool) for pool in node.card.pools] if node.tasks else []
+    pools = [ip_network(pool) for pool in node.status.pools] if node.tasks else []
     for task in node.tasks:
-        own = [each for each in task.addresses if _within(each, pools)]
-        four = [each for each in own if ":" not in each]
-        six = [each for each in own if ":" in each]
+        in_pools = [each for each in task.addresses if _within(each, pools)]
+        four = [each for each in in_pools if ":" not in each]
+        six = [each for each in in_pools if ":" in each]
         if four:
-            yield _Way(task.owner, four[0], six[0] if six else "")
+            yield _RemoteTask(task.owner, four[0], six[0] if six else "")
 
 
-def _reached(tasks: Iterable[TaskAddresses], reached_pools: Sequence[str]) -> Iterator[TaskAddresses]:
+def _with_reachable_addresses(tasks: Iterable[TaskAddresses], reached_pools: Sequence[str]) -> Iterator[TaskAddresses]:
     pools = [ip_network(pool) for pool in reached_pools]
     for task in tasks:
         reached = tuple(each for each in task.addresses if _within(each, pools))
@@ -395,11 +397,11 @@ def _within(address: str, pools: Iterable[IPv4Network | IPv6Network]) -> bool:
     return any(parsed in pool for pool in pools)
 
 
-def _place(card: NetworkCard) -> tuple[object, ...]:
+def _routing_fields(status: NetworkStatus) -> tuple[object, ...]:
     """What routes and rules are made of."""
-    return card.address, card.pools, card.routed
+    return status.address, status.pools, status.routed
 
 
-@lru_cache(OWNERS_REMEMBERED)
+@lru_cache(DIGEST_CACHE_SIZE)
 def _digest(owner: str) -> int:
     return int.from_bytes(hashlib.sha256(owner.encode()).digest()[:2], "big")

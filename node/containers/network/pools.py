@@ -11,22 +11,22 @@ from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
-from node.containers.network.bridges import NetworkError, NothingFree
+from node.containers.network.bridges import NetworkError, PoolExhausted
 
-REST_S = 10.0
-REST_MIN_S = 3.0
+QUARANTINE_S = 10.0
+QUARANTINE_MIN_S = 3.0
 """How long an address rests even if no other is free. By then other nodes know that its holder is gone
 (node/containers/network/known_cluster.py)."""
 
 
-class Range(NamedTuple):
+class AddressRange(NamedTuple):
     """A pool of IPv4 addresses and, maybe, one of IPv6; the first address of each is the bridge's own."""
 
     network: IPv4Network
     network6: IPv6Network | None = None
 
     @classmethod
-    def parse(cls, network: str, network6: str = "") -> Range:
+    def parse(cls, network: str, network6: str = "") -> AddressRange:
         """Read "10.77.1.0/24" and "fd77:0:0:1::/64"; raises NetworkError, naming what is wrong."""
         try:
             four, six = ip_network(network), ip_network(network6) if network6 else None
@@ -63,45 +63,45 @@ class Range(NamedTuple):
 class AddressPool:
     """The addresses of one network, given out in a circle, so that a freed one rests as long as possible."""
 
-    def __init__(self, range_: Range, held: Mapping[str, str], resting: Mapping[str, float]) -> None:
+    def __init__(self, range_: AddressRange, held: Mapping[str, str], quarantined: Mapping[str, float]) -> None:
         """held: holder to address; resting: address to the time from which it may be given away again."""
         self.range = range_
         self._held = {name: int(IPv4Address(address)) for name, address in held.items()}
-        self._resting = {int(IPv4Address(address)): until_s for address, until_s in resting.items()}
+        self._quarantined = {int(IPv4Address(address)): until_s for address, until_s in quarantined.items()}
         self._taken = set(self._held.values()) | {int(range_.network[1])}
-        self._next = max((*self._held.values(), *self._resting), default=int(range_.network[1])) + 1
+        self._next = max((*self._held.values(), *self._quarantined), default=int(range_.network[1])) + 1
 
-    def take(self, name: str, now_s: float) -> str:
+    def allocate(self, name: str, now_s: float) -> str:
         """Return the name's address, the same again for one that has it; raises NetworkError when none is free."""
         if name not in self._held:
-            address = self._free(now_s)
+            address = self._find_free(now_s)
             self._held[name] = address
             self._taken.add(address)
-            self._resting.pop(address, None)
+            self._quarantined.pop(address, None)
             self._next = address + 1
         return str(IPv4Address(self._held[name]))
 
-    def give_back(self, name: str, now_s: float) -> str | None:
+    def release(self, name: str, now_s: float) -> str | None:
         """Free an address, which then rests; return it. Idempotent."""
         address = self._held.pop(name, None)
         if address is None:
             return None
         self._taken.discard(address)
-        self._resting[address] = now_s + REST_S
+        self._quarantined[address] = now_s + QUARANTINE_S
         return str(IPv4Address(address))
 
-    def _free(self, now_s: float) -> int:
+    def _find_free(self, now_s: float) -> int:
         first, count = int(self.range.network[1]), self.range.network.num_addresses - 2
         for step in range(count):
             candidate = first + (self._next - first + step) % count
-            if candidate not in self._taken and self._resting.get(candidate, now_s) <= now_s:
+            if candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s:
                 return candidate
-        longest = min(self._resting, key=self._resting.__getitem__, default=None)
-        if longest is not None and self._resting[longest] - now_s <= REST_S - REST_MIN_S:
+        longest = min(self._quarantined, key=self._quarantined.__getitem__, default=None)
+        if longest is not None and self._quarantined[longest] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S:
             return longest
-        resting = sum(until_s > now_s for until_s in self._resting.values())
-        rest = f", and {resting} will be available again in a few seconds" if resting else ""
-        raise NothingFree(
+        quarantined = sum(until_s > now_s for until_s in self._quarantined.values())
+        rest = f", and {quarantined} will be available again in a few seconds" if quarantined else ""
+        raise PoolExhausted(
             f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{rest}."
         )
 
@@ -111,14 +111,14 @@ PortKey = tuple[str, int]
 
 
 class PortPool:
-    def __init__(self, allowed: range, picked: range, held: Iterable[PortKey]) -> None:
+    def __init__(self, allowed: range, dynamic: range, held: Iterable[PortKey]) -> None:
         """allowed: what users may choose from; picked: what the node picks from."""
         self._allowed = allowed
-        self._picked = picked
+        self._dynamic = dynamic
         self._held = set(held)
         self._next = 0
 
-    def take(
+    def allocate(
         self, protocol: str, wanted: int, in_use: Iterable[PortKey] = (), services: Collection[PortKey] = ()
     ) -> int:
         """Return the wanted port, or for 0 one of the range. Raises NetworkError.
@@ -131,9 +131,9 @@ class PortPool:
                 bounds = f"{self._allowed.start} to {self._allowed.stop - 1}"
                 raise NetworkError(f"Cannot publish port {wanted}: this node allows only ports {bounds}.")
             if (protocol, wanted) in self._held:
-                raise NothingFree(f"Port {wanted}/{protocol} is in use by another task on this node.")
+                raise PoolExhausted(f"Port {wanted}/{protocol} is in use by another task on this node.")
             if (protocol, wanted) in services:
-                raise NothingFree(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
+                raise PoolExhausted(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
             if (protocol, wanted) in busy:  # it may never end
                 raise NetworkError(f"Port {wanted}/{protocol} is in use by a program on this node's host.")
             port = wanted
@@ -142,15 +142,15 @@ class PortPool:
         self._held.add((protocol, port))
         return port
 
-    def give_back(self, keys: Iterable[PortKey]) -> None:
+    def release(self, keys: Iterable[PortKey]) -> None:
         self._held.difference_update(keys)
 
     def _pick(self, protocol: str, busy: set[PortKey]) -> int:
         """Choose ports in a circle, too: a client of the former holder should reach nothing, and no other container."""
-        for step in range(len(self._picked)):
-            port = self._picked[(self._next + step) % len(self._picked)]
+        for step in range(len(self._dynamic)):
+            port = self._dynamic[(self._next + step) % len(self._dynamic)]
             if (protocol, port) not in busy:
-                self._next = port - self._picked.start + 1
+                self._next = port - self._dynamic.start + 1
                 return port
-        bounds = f"{self._picked.start} to {self._picked.stop - 1}"
-        raise NothingFree(f"No {protocol} port in the range {bounds} is free on this node.")
+        bounds = f"{self._dynamic.start} to {self._dynamic.stop - 1}"
+        raise PoolExhausted(f"No {protocol} port in the range {bounds} is free on this node.")

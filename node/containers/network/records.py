@@ -18,11 +18,11 @@ import msgspec
 
 from node.base import logs
 from node.base.host.set_aside import set_aside_if_damaged
-from node.containers.network.pools import REST_S, PortKey
+from node.containers.network.pools import QUARANTINE_S, PortKey
 from scheduler.model.task import AllocationId
 
-RESTING = "rest-"
-GONE = "gone-"
+QUARANTINE_PREFIX = "rest-"
+DELETED_PREFIX = "gone-"
 
 log = logs.get("network")
 
@@ -79,7 +79,7 @@ class Attachment(msgspec.Struct, frozen=True):
         """All addresses, those of the first interface first."""
         return tuple(each for one in self.interfaces for each in (one.address, one.address6) if each)
 
-    def could_take(self, id_: AllocationId) -> bool:
+    def can_join(self, id_: AllocationId) -> bool:
         """Whether a container may share it: only one of the same start of the same gang, not a later attempt."""
         known = [AllocationId.parse(each) for each in (*self.members, *self.left)]
         return bool(self.members) and known[0].job == id_.job and id_.index not in [each.index for each in known]
@@ -93,7 +93,9 @@ class AttachmentRecords:
         self._cleaner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="network-records")
         directory.mkdir(parents=True, exist_ok=True)
         self.attachments = dict(self._read())
-        self._at = {address: each.name for each in self.attachments.values() for address in each.addresses}
+        self._names_by_address = {
+            address: each.name for each in self.attachments.values() for address in each.addresses
+        }
 
     def put(self, attachment: Attachment) -> None:
         """Write a record, then use it."""
@@ -102,10 +104,10 @@ class AttachmentRecords:
         scratch.write_bytes(msgspec.json.encode(attachment))
         os.replace(scratch, path)
         self.attachments[attachment.name] = attachment
-        self._at.update(dict.fromkeys(attachment.addresses, attachment.name))
+        self._names_by_address.update(dict.fromkeys(attachment.addresses, attachment.name))
 
-    def at(self, address: str) -> Attachment | None:
-        return self.attachments.get(self._at.get(address, ""))
+    def find_by_address(self, address: str) -> Attachment | None:
+        return self.attachments.get(self._names_by_address.get(address, ""))
 
     def shrink(self, attachment: Attachment) -> None:
         """Remove members that are gone. If that can't be written, the next agent notices by itself."""
@@ -119,30 +121,32 @@ class AttachmentRecords:
         if attachment is None:
             return
         for address in attachment.addresses:
-            self._at.pop(address, None)
+            self._names_by_address.pop(address, None)
         with suppress(OSError):  # a full disk: the address rests only while this agent lives
             for interface in attachment.interfaces:
-                (self._directory / f"{RESTING}{interface.address}").touch()
+                (self._directory / f"{QUARANTINE_PREFIX}{interface.address}").touch()
         # Forgotten at once, removed in a moment: where a file system tells its disk of every freed block, that takes
         # milliseconds.
-        gone = self._directory / f"{GONE}{name}"
+        deleted_path = self._directory / f"{DELETED_PREFIX}{name}"
         with suppress(OSError):  # the next agent removes it, because its container is gone
-            (self._directory / f"{name}.json").rename(gone)
-            self._cleaner.submit(gone.unlink, missing_ok=True)
+            (self._directory / f"{name}.json").rename(deleted_path)
+            self._cleaner.submit(deleted_path.unlink, missing_ok=True)
 
-    def resting(self) -> dict[str, float]:
+    def quarantined(self) -> dict[str, float]:
         """Return the addresses that may not be reused yet, and until when (wall clock)."""
         now_s = time.time()
-        return {path.name.removeprefix(RESTING): until_s for path, until_s in self._markers() if until_s > now_s}
+        return {
+            path.name.removeprefix(QUARANTINE_PREFIX): until_s for path, until_s in self._markers() if until_s > now_s
+        }
 
     def _markers(self) -> Iterator[tuple[Path, float]]:
         """Yield the marker file of each released address, and its expiry time."""
-        for path in self._directory.glob(f"{RESTING}*"):
+        for path in self._directory.glob(f"{QUARANTINE_PREFIX}*"):
             with suppress(FileNotFoundError):
-                yield path, path.stat().st_mtime + REST_S
+                yield path, path.stat().st_mtime + QUARANTINE_S
 
     def _read(self) -> Iterator[tuple[str, Attachment]]:
-        for path in (*self._directory.glob("*.tmp"), *self._directory.glob(f"{GONE}*")):
+        for path in (*self._directory.glob("*.tmp"), *self._directory.glob(f"{DELETED_PREFIX}*")):
             path.unlink()  # the agent died while it wrote or removed this file
         for path, until_s in self._markers():
             if until_s <= time.time():

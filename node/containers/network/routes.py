@@ -31,15 +31,15 @@ def changes(current: Routes, wanted: Routes) -> list[str]:
 
 def usable(routes: Routes) -> dict[str, str]:
     """Leave out routes that can't be made: pool and node have different IP versions, or the node is on loopback."""
-    kept = {}
+    result = {}
     for pool, node in routes.items():
         network, address = ipaddress.ip_network(pool), ipaddress.ip_address(node)
         if network.version == address.version and not address.is_loopback:
-            kept[pool] = node
-    return kept
+            result[pool] = node
+    return result
 
 
-def not_the_hosts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str, str]:
+def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str, str]:
     """Leave out pools where the host has neighbours, and those that it has a route to already.
 
     The kernel would replace that route by the agent's, and a node with a wrong pool would cut off others.
@@ -47,30 +47,30 @@ def not_the_hosts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str, st
     others = [each for each in existing if each.protocol != str(PROTOCOL)]
     taken = {str(each.network) for each in others}
     near = [each.network for each in others if each.connected]
-    kept = {}
+    result = {}
     for pool, node in routes.items():
         network = ipaddress.ip_network(pool)
         around = (each for each in near if each.version == network.version and each.prefixlen <= network.prefixlen)
         if pool not in taken and not any(each.overlaps(network) for each in around):
-            kept[pool] = node
-    return kept
+            result[pool] = node
+    return result
 
 
-def follow(wanted: Routes) -> dict[str, str]:
+def sync_routes(wanted: Routes) -> dict[str, str]:
     """Set the host's routes to these, as far as possible, and return those that could be set. Raises NetworkError."""
     existing = host_routes()
-    possible = not_the_hosts(usable(wanted), existing)
+    possible = without_conflicts(usable(wanted), existing)
     apply(changes({str(each.network): each.via for each in existing if each.protocol == str(PROTOCOL)}, possible))
     return possible
 
 
-def leads_to(pool: str) -> bool:
+def has_route_to(pool: str) -> bool:
     """Whether the host has a route into the pool, or to an address, an agent's or another. Sends nothing."""
     network = ipaddress.ip_network(pool)
     family = socket.AF_INET if network.version == 4 else socket.AF_INET6
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as asked:
-            asked.connect((str(network[min(1, network.num_addresses - 1)]), 9))
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((str(network[min(1, network.num_addresses - 1)]), 9))
     except OSError:
         return False
     return True

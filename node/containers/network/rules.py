@@ -23,21 +23,21 @@ from ipaddress import IPv6Address
 import msgspec
 
 from node.base.host.preflight.firewall import FORWARDED_MARK
-from node.containers.network.pools import Range
+from node.containers.network.pools import AddressRange
 from node.containers.network.records import Attachment, Interface
 from node.containers.network.services.service_addresses import POOL, AddressRoutes, address_rules
-from node.containers.network.services.service_ports import HURRY, Routes, chains_changed, routes_changed
+from node.containers.network.services.service_ports import SYN_TIMEOUTS, Routes, chains_changed, routes_changed
 
 RATE_BURST_MIN_BYTES = 128 << 10
 """Must exceed the largest packet that a bridge may carry in one piece (64 KiB), or nothing would pass."""
 
 
-NAMES_PORT = 53
+DNS_PORT = 53
 PUBLISHED = "0xf0f0ca00"
 """The mark of packets from a container to a published port of another one on the same bridge. With br_netfilter these
 are bridged, and the bridge's table can't check their connection. No owner has this mark, because user ids end below
 it."""
-ASKING = "limit rate over 1000/second burst 1000 packets"
+DNS_RATE_LIMIT = "limit rate over 1000/second burst 1000 packets"
 """Limits the DNS questions of one owner's containers: more would fill the queue that all owners share."""
 REFUSE = "iifname @bridges SERVICE_IP daddr SERVICE_POOL jump refuse"
 """Answers who asks a service without instances. Best before packets are routed: this host may have no route."""
@@ -63,14 +63,14 @@ class RuleContext:
 
     table: str
     bridges: tuple[str, ...]
-    ranges: tuple[Range, ...]
+    ranges: tuple[AddressRange, ...]
     published: range
     routed: bool = False
-    closed: tuple[int, ...] = ()
-    inside: int = 0
-    names_port: int = NAMES_PORT
-    hurries: bool = False
-    refuses: bool = False
+    blocked_ports: tuple[int, ...] = ()
+    internal_port: int = 0
+    dns_port: int = DNS_PORT
+    has_syn_timeout: bool = False
+    has_early_reject: bool = False
     services: str = POOL
     pools4: tuple[str, ...] = ()
     pools6: tuple[str, ...] = ()
@@ -112,31 +112,33 @@ def remove_all(table: str) -> str:
     return "\n".join(f"table {family} {table} {{}}\ndelete table {family} {table}" for family in FAMILIES)
 
 
-def added(table: str, attachment: Attachment) -> str:
+def add_attachment(table: str, attachment: Attachment) -> str:
     return "\n".join(_elements(table, attachment))
 
 
-def removed(table: str, attachment: Attachment) -> str:
+def remove_attachment(table: str, attachment: Attachment) -> str:
     lines = [line.replace("add", "delete", 1) for line in _elements(table, attachment)]
     return "\n".join(line.partition("{")[0] if line.startswith("delete limit") else line for line in reversed(lines))
 
 
-def unpublished(table: str, attachment: Attachment) -> str:
+def unpublish_ports(table: str, attachment: Attachment) -> str:
     """Return a text that removes only a container's published ports."""
     return "\n".join(line.replace("add", "delete", 1) for line in _published(table, attachment))
 
 
-def remotes_changed(table: str, gone: Iterable[RemoteContainer], come: Iterable[RemoteContainer]) -> str:
-    return "\n".join([*_remote("delete", table, gone), *_remote("add", table, come)])
+def remotes_changed(table: str, departed: Iterable[RemoteContainer], arrived: Iterable[RemoteContainer]) -> str:
+    return "\n".join([*_remote("delete", table, departed), *_remote("add", table, arrived)])
 
 
 def services_changed(
     context: RuleContext, before: tuple[Routes, AddressRoutes], after: tuple[Routes, AddressRoutes]
 ) -> str:
     """Return a text that updates where published ports and services' addresses lead."""
-    rules = partial(address_rules, hurries=context.hurries)
+    rules = partial(address_rules, has_syn_timeout=context.has_syn_timeout)
     addresses = chains_changed(context.table, "addresses", before[1], after[1], rules)
-    return "\n".join([routes_changed(context.table, before[0], after[0], hurries=context.hurries), *addresses])
+    return "\n".join(
+        [routes_changed(context.table, before[0], after[0], has_syn_timeout=context.has_syn_timeout), *addresses]
+    )
 
 
 def cluster_changed(context: RuleContext) -> str:
@@ -333,11 +335,11 @@ def _inet(context: RuleContext) -> str:
         f"\n  set {name} {{ type {kind}; {flags} {_members(values)} }}" for name, kind, flags, values in fixed
     )
     ports = f"{context.published.start}-{context.published.stop - 1}"
-    closed = ", ".join(map(str, context.closed))
-    never = f"meta l4proto {{ tcp, udp }} th dport {{ {closed} }} drop" if closed else ""
+    closed = ", ".join(map(str, context.blocked_ports))
+    block_rule = f"meta l4proto {{ tcp, udp }} th dport {{ {closed} }} drop" if closed else ""
     to_host = f"""
   chain to_host {{
-    {never}
+    {block_rule}
     icmp type echo-request accept
     icmpv6 type echo-request accept
     meta l4proto {{ tcp, udp }} th dport {ports} accept
@@ -346,34 +348,38 @@ def _inet(context: RuleContext) -> str:
     chains = INET.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"
-    chains = chains.replace("ASKING", ASKING).replace("SERVICE_TYPE", f"ipv{version}_addr")
-    early, late = (REFUSE, "") if context.refuses else ("", REFUSE)
+    chains = chains.replace("ASKING", DNS_RATE_LIMIT).replace("SERVICE_TYPE", f"ipv{version}_addr")
+    early, late = (REFUSE, "") if context.has_early_reject else ("", REFUSE)
     chains = chains.replace("EARLY", early).replace("LATE", late)
     chains = chains.replace("SERVICE_GATEWAYS", f"gateways{version}")
     chains = chains.replace("SERVICE_POOLS", f"pools{version}").replace("SERVICE_POOL", context.services)
     chains = chains.replace("SERVICE_IP", "ip6" if version == "6" else "ip")
-    inside = f"iifname @bridges ip daddr @gateways4 tcp dport {context.inside} accept" if context.inside else ""
+    inside = (
+        f"iifname @bridges ip daddr @gateways4 tcp dport {context.internal_port} accept"
+        if context.internal_port
+        else ""
+    )
     chains = chains.replace("INSIDE", inside)
-    chains = chains.replace("NAMES_ELSEWHERE", "\n    ".join(_names_elsewhere(context)))
-    chains = chains.replace("NAMES_STAY", "\n    ".join(_names_stay()))
-    chains = chains.replace("NAMES_PORT", str(context.names_port))
-    hurry = HURRY if context.hurries else ""
-    return f"table inet {context.table} {{{OWNERS}{hurry}{sets}{to_host}{chains}\n}}\n{cluster_changed(context)}"
+    chains = chains.replace("NAMES_ELSEWHERE", "\n    ".join(_dns_redirect_rules(context)))
+    chains = chains.replace("NAMES_STAY", "\n    ".join(_dns_exemption_rules()))
+    chains = chains.replace("NAMES_PORT", str(context.dns_port))
+    syn_timeouts = SYN_TIMEOUTS if context.has_syn_timeout else ""
+    return f"table inet {context.table} {{{OWNERS}{syn_timeouts}{sets}{to_host}{chains}\n}}\n{cluster_changed(context)}"
 
 
-def _names_elsewhere(context: RuleContext) -> Iterator[str]:
+def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
     """Lead questions for names to the port where they are answered."""
     gateways = (each for range_ in context.ranges for each in (range_.gateway, range_.gateway6) if each)
-    for each in gateways if context.names_port != NAMES_PORT else ():
+    for each in gateways if context.dns_port != DNS_PORT else ():
         family, at = ("ip6", f"[{each}]") if ":" in each else ("ip", each)
-        asked = f"iifname @bridges {family} daddr {each} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT}"
-        yield f"{asked} dnat {family} to {at}:{context.names_port}"
+        selector = f"iifname @bridges {family} daddr {each} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
+        yield f"{selector} dnat {family} to {at}:{context.dns_port}"
 
 
-def _names_stay() -> Iterator[str]:
+def _dns_exemption_rules() -> Iterator[str]:
     """Keep questions for names from a service that publishes their port."""
     for family, gateways in (("ip", "gateways4"), ("ip6", "gateways6")):
-        yield f"{family} daddr @{gateways} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} accept"
+        yield f"{family} daddr @{gateways} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept"
 
 
 def _members(values: list[str]) -> str:

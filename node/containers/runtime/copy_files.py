@@ -24,13 +24,13 @@ def enter(pid: int, group: str, ids: str) -> None:
     """Join the user and mount namespaces of a container, and become one of its users."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
-    held = [(os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY), kind) for name, kind in KINDS]
+    namespaces = [(os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY), kind) for name, kind in KINDS]
     with open(f"/proc/{pid}/cgroup") as file:
         if group not in file.read():
             raise ProcessLookupError("the container has exited")
-    for descriptor, kind in held:
-        own = os.stat(f"/proc/self/ns/{'user' if kind == CLONE_NEWUSER else 'mnt'}")
-        if os.fstat(descriptor).st_ino != own.st_ino and libc.setns(descriptor, kind) < 0:
+    for descriptor, kind in namespaces:
+        current = os.stat(f"/proc/self/ns/{'user' if kind == CLONE_NEWUSER else 'mnt'}")
+        if os.fstat(descriptor).st_ino != current.st_ino and libc.setns(descriptor, kind) < 0:
             raise OSError(ctypes.get_errno(), "cannot join the container")
         os.close(descriptor)
     uid, gid, *groups = map(int, ids.split(":"))
@@ -50,63 +50,63 @@ def get(path: str) -> None:
     if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
         raise OSError("not a regular file or directory")
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", bufsize=BLOCK_BYTES, format=tarfile.PAX_FORMAT) as tar:
-        tar.add(source, arcname=os.path.basename(source) or ".", filter=_copied)
+        tar.add(source, arcname=os.path.basename(source) or ".", filter=_filter_entry)
 
 
-def _copied(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _filter_entry(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Copy files, folders and links. Sockets, pipes and devices have no content to copy."""
     return entry if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk() else None
 
 
 def put(path: str) -> None:
     """Take a tar with one entry at its top: into the folder at the path, or else in the path's place."""
-    folder, name = (path, "") if _is_folder(path) or path.endswith("/") else os.path.split(path)
+    directory, name = (path, "") if _is_directory(path) or path.endswith("/") else os.path.split(path)
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|", bufsize=BLOCK_BYTES) as tar:
         for entry in tar:
             if name:
                 _, slash, below = entry.name.partition("/")
                 entry.name = name + slash + below
-            _make_way(os.path.join(folder, entry.name), entry)
-            _extract(tar, entry, folder or "/")
+            _remove_symlink(os.path.join(directory, entry.name), entry)
+            _extract(tar, entry, directory or "/")
 
 
-def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, folder: str) -> None:
+def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> None:
     """Without set-id bits, and nothing beside the folder; Python has a filter for that from 3.11.4 on."""
     if hasattr(tarfile, "tar_filter"):
-        tar.extract(entry, folder, filter="tar")
+        tar.extract(entry, directory, filter="tar")
         return
     entry.name = entry.name.lstrip("/")
     entry.mode &= 0o755
-    top, path = os.path.realpath(folder), os.path.realpath(os.path.join(folder, entry.name))
+    top, path = os.path.realpath(directory), os.path.realpath(os.path.join(directory, entry.name))
     if os.path.commonpath((top, path)) != top:
         raise tarfile.TarError(f"{entry.name} would be extracted to {path}, which is outside the destination")
-    tar.extract(entry, folder)
+    tar.extract(entry, directory)
 
 
-def _make_way(path: str, entry: tarfile.TarInfo) -> None:
+def _remove_symlink(path: str, entry: tarfile.TarInfo) -> None:
     """Remove a link at the target: what is copied replaces it, and does not go where it leads."""
     if os.path.islink(path) and not entry.isdir():
         os.unlink(path)
 
 
-def _is_folder(path: str) -> bool:
+def _is_directory(path: str) -> bool:
     try:
         return stat.S_ISDIR(os.stat(path).st_mode)
     except OSError:
         return False
 
 
-def main(words: list[str]) -> int:
-    pid = int(words.pop(0))
+def main(arguments: list[str]) -> int:
+    pid = int(arguments.pop(0))
     try:
         os.umask(0o022)
         tarfile.pwd = tarfile.grp = None  # type: ignore[attr-defined]
         if pid:
-            enter(pid, words.pop(0), words.pop(0))
-        {"get": get, "put": put}[words[0]](words[1])
+            enter(pid, arguments.pop(0), arguments.pop(0))
+        {"get": get, "put": put}[arguments[0]](arguments[1])
         sys.stdout.buffer.flush()
     except (OSError, tarfile.TarError) as error:
-        print(f"{words[-1]}: {getattr(error, 'strerror', None) or error}", file=sys.stderr)
+        print(f"{arguments[-1]}: {getattr(error, 'strerror', None) or error}", file=sys.stderr)
         return 1
     return 0
 

@@ -41,7 +41,7 @@ from node.containers.runtime.spec import ContainerSpec
 
 EXIT_BYTES_MAX = 1024
 FIELDS_BYTES_MAX = 16 * 1024
-REMOVED = ".removed"
+REMOVED_SUFFIX = ".removed"
 
 
 class ContainerDirectory:
@@ -56,20 +56,20 @@ class ContainerDirectory:
         """Make the directory. `spare`: an old one to use again (directory_pool.py). Raises FileExistsError, OSError."""
         if spare is None:
             self.path.mkdir()
-            self._begin(spec)
+            self._write_initial_files(spec)
         elif self.exists():
             raise FileExistsError(self.path)
         else:
-            ContainerDirectory(spare)._begin(spec)
+            ContainerDirectory(spare)._write_initial_files(spec)
             os.rename(spare, self.path)
         # A container's root may only pass through: whatever the agent's umask is, and whoever made the spare.
         self.path.chmod(0o711)
 
-    def _begin(self, spec: ContainerSpec) -> None:
-        self.write_once(".exit", b" " * EXIT_BYTES_MAX)  # reserves space now, in case the disk is full then
-        self.write_once("spec", msgspec.json.encode(spec, enc_hook=str))
+    def _write_initial_files(self, spec: ContainerSpec) -> None:
+        self.write_in_place(".exit", b" " * EXIT_BYTES_MAX)  # reserves space now, in case the disk is full then
+        self.write_in_place("spec", msgspec.json.encode(spec, enc_hook=str))
 
-    def write_once(self, name: str, content: bytes) -> None:
+    def write_in_place(self, name: str, content: bytes) -> None:
         """Write a file that is not read before the agent's next step.
 
         It overwrites what an earlier container left: a truncated file would be written to the disk when it is closed.
@@ -91,10 +91,10 @@ class ContainerDirectory:
             os.close(descriptor)
         temporary.replace(self.path / name)
 
-    def write_orders(self, orders: Iterable[tuple[str, object]], name: str = "orders") -> None:
-        self.write_once(name, "".join(f"{key} {value}\n" for key, value in orders).encode())
+    def write_directives(self, directives: Iterable[tuple[str, object]], name: str = "orders") -> None:
+        self.write_in_place(name, "".join(f"{key} {value}\n" for key, value in directives).encode())
 
-    def write_changed(self, spec: ContainerSpec) -> None:
+    def write_updated_spec(self, spec: ContainerSpec) -> None:
         """Write the changed spec to a file of its own, because the first one is locked."""
         self.write("changed", msgspec.json.encode(spec, enc_hook=str))
 
@@ -106,17 +106,17 @@ class ContainerDirectory:
 
     def exit(self) -> Exit | None:
         fields = self._fields("exit")
-        return exit_of(fields) if fields.get("ended_unix_ms") else None
+        return parse_exit(fields) if fields.get("ended_unix_ms") else None
 
-    def write_exit(self, ending: Exit) -> None:
+    def write_exit(self, exit_: Exit) -> None:
         """Record an exit that the supervisor could not record. An existing one stays."""
         if self.exit() is not None:
             return
         fields = {
-            "exit_code": -1 if ending.exit_code is None else ending.exit_code,
-            "started_unix_ms": int((ending.started_unix_s or 0) * 1000),
-            "ended_unix_ms": int((ending.ended_unix_s or time.time()) * 1000),
-            "error": (ending.error or "").replace("\n", " "),
+            "exit_code": -1 if exit_.exit_code is None else exit_.exit_code,
+            "started_unix_ms": int((exit_.started_unix_s or 0) * 1000),
+            "ended_unix_ms": int((exit_.ended_unix_s or time.time()) * 1000),
+            "error": (exit_.error or "").replace("\n", " "),
         }
         self.write("exit", "".join(f"{key} {value}\n" for key, value in fields.items()).encode())
 
@@ -124,7 +124,7 @@ class ContainerDirectory:
         text = self._fields("running").get("started_unix_ms")
         return int(text) / 1000 if text else None
 
-    def former_cpu_ns(self) -> int:
+    def previous_cpu_ns(self) -> int:
         """CPU time of the tasks that ran in its container before."""
         return int(self._fields("running").get("former_cpu_ns", 0))
 
@@ -158,7 +158,7 @@ class ContainerDirectory:
     def had_supervisor(self) -> bool:
         return (self.path / "supervisor").exists()
 
-    def of_this_boot(self) -> bool:
+    def is_from_this_boot(self) -> bool:
         return self._fields("supervisor").get("boot") in (None, boot_id())
 
     def lock(self) -> int:
@@ -187,16 +187,16 @@ class ContainerDirectory:
 
     def discard(self) -> None:
         """Remove the directory. It is renamed first, so that an interrupted removal can be recognised."""
-        rubbish = self.path.with_name(f".{self.name}{REMOVED}")
+        trash = self.path.with_name(f".{self.name}{REMOVED_SUFFIX}")
         with suppress(FileNotFoundError):
             try:
-                self.path.rename(rubbish)
+                self.path.rename(trash)
             except OSError as error:
                 if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                     raise
-                shutil.rmtree(rubbish, ignore_errors=True)
-                self.path.rename(rubbish)
-            _remove(rubbish)
+                shutil.rmtree(trash, ignore_errors=True)
+                self.path.rename(trash)
+            _remove(trash)
 
     def _fields(self, name: str) -> dict[str, str]:
         try:
@@ -221,9 +221,9 @@ def _remove(path: Path) -> None:
     path.rmdir()
 
 
-def removed_name(name: str) -> str:
+def strip_removal_marker(name: str) -> str:
     """Return whose directory this was, if it is being removed, or is."""
-    return name.removeprefix(".").removesuffix(REMOVED)
+    return name.removeprefix(".").removesuffix(REMOVED_SUFFIX)
 
 
 def all_directories(root: Path) -> list[ContainerDirectory]:
@@ -235,11 +235,11 @@ def all_directories(root: Path) -> list[ContainerDirectory]:
 def finish_removals(root: Path) -> None:
     """Delete the directories below the root whose removal was interrupted."""
     for entry in root.iterdir():
-        if entry.name.endswith(REMOVED):
+        if entry.name.endswith(REMOVED_SUFFIX):
             shutil.rmtree(entry, ignore_errors=True)
 
 
-def exit_of(fields: dict[str, str]) -> Exit:
+def parse_exit(fields: dict[str, str]) -> Exit:
     def number(key: str) -> int:
         text = fields.get(key, "0")
         return int(text) if text.lstrip("-").isdigit() else 0

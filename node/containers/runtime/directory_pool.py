@@ -19,16 +19,16 @@ from pathlib import Path
 SPARES_MAX = 64
 PREFIX = ".spare."
 REWRITTEN = frozenset({"spec", "orders", "command", "config", "ready"})
-APPENDED = "lxc.log"
+LXC_LOG = "lxc.log"
 """Kept while it is empty; it has content only after errors."""
 LAYER = "fs"
-OWN_FILES = frozenset({"hostname", "hosts", "mtab", "resolv.conf"})
+ETC_FILES = frozenset({"hostname", "hosts", "mtab", "resolv.conf"})
 """Files in the container's /etc."""
 SECOND_NS = 1_000_000_000
 _numbers = count()
 """Shared by all pools of this process: when one runtime replaces another, both use the same directory."""
-SAID_BY_PRESENCE = frozenset({"supervisor", "running", "exit"})
-KEPT = REWRITTEN | {f".{name}" for name in SAID_BY_PRESENCE}
+MARKER_FILES = frozenset({"supervisor", "running", "exit"})
+REUSED_FILES = REWRITTEN | {f".{name}" for name in MARKER_FILES}
 
 
 class DirectoryPool:
@@ -45,7 +45,7 @@ class DirectoryPool:
         except IndexError:
             return None
 
-    def give(self, path: Path) -> bool:
+    def recycle(self, path: Path) -> bool:
         """Turn an ended container's directory into a spare one, if it exists; False if there are enough already."""
         if len(self._free) >= SPARES_MAX:
             return False
@@ -56,7 +56,7 @@ class DirectoryPool:
             self._free.append(spare)
         return True
 
-    def give_back(self, spare: Path) -> None:
+    def put_back(self, spare: Path) -> None:
         self._free.append(spare)
 
     def remove_all(self) -> None:
@@ -65,7 +65,7 @@ class DirectoryPool:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def leave_to_nobody(directory: Path) -> None:
+def prevent_layer_reuse(directory: Path) -> None:
     """Don't reuse a running container's layer: it seems to have been changed since the set-up."""
     with suppress(FileNotFoundError):  # it has just ended, so no process can enter it any more
         os.utime(directory / "config", ns=(0, 0))
@@ -79,9 +79,9 @@ def _clear(spare: Path) -> None:
         if is_directory:
             if name != LAYER or not is_untouched(spare):
                 shutil.rmtree(f"{spare}/{name}")
-        elif name in SAID_BY_PRESENCE:
+        elif name in MARKER_FILES:
             os.rename(f"{spare}/{name}", f"{spare}/.{name}")
-        elif name not in KEPT and not (name == APPENDED and not os.path.getsize(f"{spare}/{name}")):
+        elif name not in REUSED_FILES and not (name == LXC_LOG and not os.path.getsize(f"{spare}/{name}")):
             os.unlink(f"{spare}/{name}")
 
 
@@ -100,8 +100,8 @@ def is_untouched(spare: Path) -> bool:
             return False
         names = os.listdir(f"{delta}/etc")
         paths = (delta, f"{delta}/etc", *(f"{delta}/etc/{name}" for name in names))
-        made_ns = [os.lstat(path).st_ctime_ns for path in paths]
-        is_as_made = set_up_ns - SECOND_NS < min(made_ns) and max(made_ns) <= set_up_ns
-        return OWN_FILES.issuperset(names) and is_as_made and set_up_ns % SECOND_NS != 0
+        ctimes_ns = [os.lstat(path).st_ctime_ns for path in paths]
+        is_unchanged = set_up_ns - SECOND_NS < min(ctimes_ns) and max(ctimes_ns) <= set_up_ns
+        return ETC_FILES.issuperset(names) and is_unchanged and set_up_ns % SECOND_NS != 0
     except OSError:
         return False

@@ -26,7 +26,7 @@ class UnknownContainerError(ContainerError):
     """No container of that name in the runtime's directory."""
 
 
-class _OneContainersError(ContainerError):
+class _ContainerOperationError(ContainerError):
     """`reason` is in the words of an operator."""
 
     text = "container {}: {}"
@@ -37,29 +37,29 @@ class _OneContainersError(ContainerError):
         self.reason = reason
 
 
-class StartError(_OneContainersError):
+class StartError(_ContainerOperationError):
     """The container's command never ran; `remove` is still due."""
 
     text = "container {} did not start: {}"
 
 
-class UpdateError(_OneContainersError):
+class UpdateError(_ContainerOperationError):
     """A running container's limits could not be changed; the former ones are in force."""
 
     text = "Cannot change the limits of container {}: {}."
 
 
-class FreezeError(_OneContainersError):
+class FreezeError(_ContainerOperationError):
     """The container is neither frozen nor thawed as was asked."""
 
 
-class SignalError(_OneContainersError):
+class SignalError(_ContainerOperationError):
     """A signal was not sent."""
 
     text = "Cannot send a signal to container {}: {}."
 
 
-class EnterError(_OneContainersError):
+class EnterError(_ContainerOperationError):
     """Nothing can be run inside, mostly because it does not run (any more)."""
 
     text = "Cannot enter container {}: {}."

@@ -26,23 +26,21 @@ from node.containers.runtime.runtime import Runtime
 RuntimeKind = Literal["auto", "lxc", "process"]
 
 
-def lxc_obstacles() -> list[str]:
+def lxc_problems() -> list[str]:
     """Return what keeps LXC from running here, each with its remedy; empty if nothing does."""
-    obstacles, layout = [], detect()
+    problems, layout = [], detect()
     if os.geteuid() != 0:
-        obstacles.append("the agent is not running as root (start it as root)")
+        problems.append("the agent is not running as root (start it as root)")
     if shutil.which("lxc-execute") is None:
-        obstacles.append("lxc-execute is not installed (install the lxc package)")
-    elif release := lxc_release.obstacle(lxc_release.installed(), v1=layout.has_v1):
-        obstacles.append(release)
+        problems.append("lxc-execute is not installed (install the lxc package)")
+    elif release := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):
+        problems.append(release)
     if not Path("/proc/self/ns/user").exists():
-        obstacles.append("the kernel has no user namespaces (enable CONFIG_USER_NS)")
-    missing = [controller for controller in ("memory", "cpu", "pids") if layout.having(controller) is None]
+        problems.append("the kernel has no user namespaces (enable CONFIG_USER_NS)")
+    missing = [controller for controller in ("memory", "cpu", "pids") if layout.hierarchy_for(controller) is None]
     if missing:
-        obstacles.append(
-            f"these cgroup controllers are missing: {', '.join(missing)} (mount them below /sys/fs/cgroup)"
-        )
-    return obstacles
+        problems.append(f"these cgroup controllers are missing: {', '.join(missing)} (mount them below /sys/fs/cgroup)")
+    return problems
 
 
 async def open_runtime(
@@ -53,15 +51,15 @@ async def open_runtime(
     "auto": LXC if nothing prevents it, else plain processes; but where containers ran before, tasks never run without
     one because something is amiss. `devices`: rules that single containers may be granted. Raises UnavailableError.
     """
-    obstacles = lxc_obstacles() if kind != "process" else []
-    if kind == "lxc" and obstacles:
-        raise UnavailableError(f"Cannot run LXC containers on this host: {'; '.join(obstacles)}.")
-    if obstacles and (root / SHARED_FILTER).exists():
+    problems = lxc_problems() if kind != "process" else []
+    if kind == "lxc" and problems:
+        raise UnavailableError(f"Cannot run LXC containers on this host: {'; '.join(problems)}.")
+    if problems and (root / SHARED_FILTER).exists():
         raise UnavailableError(
-            f"This node previously ran tasks in containers, but containers no longer work: {'; '.join(obstacles)}. "
+            f"This node previously ran tasks in containers, but containers no longer work: {'; '.join(problems)}. "
             'To run tasks as plain processes without isolation, set runtime.kind = "process".'
         )
-    return await trio.to_thread.run_sync(_open, kind != "process" and not obstacles, root, cgroup_root, devices)
+    return await trio.to_thread.run_sync(_open, kind != "process" and not problems, root, cgroup_root, devices)
 
 
 def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Runtime:
@@ -70,11 +68,11 @@ def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Ru
     program = supervisor.build(root / "bin")
     if not lxc:
         return ProcessRuntime(root, program)
-    closed = [parent for parent in (root, *root.parents) if not parent.stat().st_mode & stat.S_IXOTH]
-    if closed:
+    untraversable = [parent for parent in (root, *root.parents) if not parent.stat().st_mode & stat.S_IXOTH]
+    if untraversable:
         raise UnavailableError(
-            f"LXC containers cannot use {root}, because their unprivileged users cannot traverse {closed[-1]}. "
-            f"Run `chmod o+x {closed[-1]}`, or choose another data directory."
+            f"LXC containers cannot use {root}, because their unprivileged users cannot traverse {untraversable[-1]}. "
+            f"Run `chmod o+x {untraversable[-1]}`, or choose another data directory."
         )
     try:
         return LxcRuntime(root, program, cgroup_root, devices)

@@ -11,22 +11,22 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from node.base.host.cgroups import MoreLimits
+from node.base.host.cgroups import ExtraLimits
 from node.base.host.devices.cdi import Device
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from scheduler.model.spec.limits import UNLIMITED, Rlimit
 
 
 @dataclass(frozen=True, slots=True)
-class FurtherLimits:
+class AdditionalLimits:
     """Limits set by control groups, by the device filter, and for each process."""
 
-    groups: MoreLimits = field(default_factory=MoreLimits)
+    groups: ExtraLimits = field(default_factory=ExtraLimits)
     devices: tuple[Device, ...] = ()
     rlimits: tuple[Rlimit, ...] = ()
 
 
-def differing(rlimits: Iterable[Rlimit], pid: int) -> str | None:
+def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
     """Return what is wrong with a process's rlimits, if anything; a process that is gone has nothing wrong."""
     with suppress(ProcessLookupError):
         for each in rlimits:
@@ -57,7 +57,7 @@ def _set(pid: int, rlimit: Rlimit) -> None:
         ) from None
 
 
-def rescore(pids: Iterable[int], old: int, new: int) -> bool:
+def update_oom_scores(pids: Iterable[int], old: int, new: int) -> bool:
     """Change the oom_score_adj of processes from `old` to `new`; return whether any was changed.
 
     A process with another value has set it itself, and keeps it.
@@ -69,7 +69,7 @@ def rescore(pids: Iterable[int], old: int, new: int) -> bool:
             with open(file, encoding="ascii") as current:
                 if int(current.read()) != old:
                     continue
-            with held(os.open(file, os.O_WRONLY | os.O_CLOEXEC)) as descriptor:
+            with closing_fd(os.open(file, os.O_WRONLY | os.O_CLOEXEC)) as descriptor:
                 os.write(descriptor, str(new).encode())
             changed = True
     return changed
@@ -95,7 +95,7 @@ _NUMBERS = {"locks": 10, "rttime": 15} | {
 
 
 def _pair(rlimit: Rlimit) -> tuple[int, int]:
-    def of(value: int) -> int:
+    def to_kernel_value(value: int) -> int:
         return resource.RLIM_INFINITY if value == UNLIMITED else value
 
-    return of(rlimit.soft), of(rlimit.ceiling)
+    return to_kernel_value(rlimit.soft), to_kernel_value(rlimit.ceiling)

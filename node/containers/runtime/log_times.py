@@ -21,11 +21,11 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple, Protocol
 
-from node.base.host.durable_file import held
-from node.containers.runtime.logs import read_log, segments_of, times_of
+from node.base.host.durable_file import closing_fd
+from node.containers.runtime.logs import list_segments, read_log, times_path
 from node.containers.runtime.protocol import Stream
 
-NOTE = Struct("=qq")
+TIME_MARK = Struct("=qq")
 READ_BYTES = 1 << 16
 LINE_BYTES_MAX = 1 << 16
 """Longer lines are split."""
@@ -34,65 +34,65 @@ LINE_BYTES_MAX = 1 << 16
 _offset, _unix_ms = attrgetter("offset"), attrgetter("unix_ms")
 
 
-class Note(NamedTuple):
+class TimeMark(NamedTuple):
     """The output from this offset on was written at this time, or up to a second later."""
 
     offset: int
     unix_ms: int
 
 
-class Notes(Protocol):
+class TimeMarks(Protocol):
     """The notes of one segment, in order."""
 
     def __len__(self) -> int: ...
-    def __getitem__(self, place: int, /) -> Note: ...
+    def __getitem__(self, position: int, /) -> TimeMark: ...
 
 
-class _FileOfNotes:
+class _TimeMarkFile:
     """Reads notes one by one, because there may be a quarter of a million."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._count = os.fstat(descriptor).st_size // NOTE.size
+        self._count = os.fstat(descriptor).st_size // TIME_MARK.size
 
     def __len__(self) -> int:
         return self._count
 
-    def __getitem__(self, place: int, /) -> Note:
-        return Note(*NOTE.unpack(os.pread(self._descriptor, NOTE.size, place * NOTE.size)))
+    def __getitem__(self, position: int, /) -> TimeMark:
+        return TimeMark(*TIME_MARK.unpack(os.pread(self._descriptor, TIME_MARK.size, position * TIME_MARK.size)))
 
 
 @contextmanager
-def _notes(segment: Path, first: int) -> Iterator[Notes]:
+def _open_marks(segment: Path, first: int) -> Iterator[TimeMarks]:
     try:
-        descriptor = os.open(times_of(segment), os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(times_path(segment), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        yield [Note(first, segment.stat().st_mtime_ns // 1_000_000)] if segment.exists() else []
+        yield [TimeMark(first, segment.stat().st_mtime_ns // 1_000_000)] if segment.exists() else []
         return
-    with held(descriptor):
-        yield _FileOfNotes(descriptor)
+    with closing_fd(descriptor):
+        yield _TimeMarkFile(descriptor)
 
 
-def notes_between(directory: Path, stream: Stream, start: int, end: int) -> list[Note]:
+def time_marks_between(directory: Path, stream: Stream, start: int, end: int) -> list[TimeMark]:
     """Return the notes on these bytes of a stream, with the last one before."""
-    between: list[Note] = []
-    for first, length, path in segments_of(directory, stream):
+    between: list[TimeMark] = []
+    for first, length, path in list_segments(directory, stream):
         if first < end and start < first + length:
-            with _notes(path, first) as notes:
-                place = max(0, bisect_right(notes, start, key=_offset) - 1)
-                between += takewhile(lambda each: each.offset < end, (notes[at] for at in range(place, len(notes))))
+            with _open_marks(path, first) as marks:
+                position = max(0, bisect_right(marks, start, key=_offset) - 1)
+                between += takewhile(lambda each: each.offset < end, (marks[at] for at in range(position, len(marks))))
     return between
 
 
 def offset_since(directory: Path, stream: Stream, unix_ms: int) -> int:
     """Return the offset of the first line written at or after a time; the end of the stream if there is none."""
     end = 0
-    for first, length, path in segments_of(directory, stream):
+    for first, length, path in list_segments(directory, stream):
         end = first + length
-        with _notes(path, first) as notes:
-            place = bisect_right(notes, unix_ms - 1, key=_unix_ms)
-            if place < len(notes):
-                return _line_at(directory, stream, notes[place].offset)
+        with _open_marks(path, first) as marks:
+            position = bisect_right(marks, unix_ms - 1, key=_unix_ms)
+            if position < len(marks):
+                return _line_at(directory, stream, marks[position].offset)
     return end
 
 
@@ -106,27 +106,29 @@ def _line_at(directory: Path, stream: Stream, offset: int) -> int:
 
 def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
     """Return the offset of the last `lines` lines, or of as many as are kept."""
-    segments = segments_of(directory, stream)
+    segments = list_segments(directory, stream)
     end = segments[-1][0] + segments[-1][1] if segments else 0
     if not lines:
         return end
-    left, at = lines, end
+    remaining, at = lines, end
     for first, length, _ in reversed(segments):
         if first + length < at:
             return at  # what lies between is not kept
         while at > first:
             begin = max(first, at - READ_BYTES)
             data = read_log(directory, stream, begin, at - begin).data
-            place = len(data) - (at == end and data.endswith(b"\n"))
-            while (place := data.rfind(b"\n", 0, place)) >= 0:
-                left -= 1
-                if not left:
-                    return begin + place + 1
+            position = len(data) - (at == end and data.endswith(b"\n"))
+            while (position := data.rfind(b"\n", 0, position)) >= 0:
+                remaining -= 1
+                if not remaining:
+                    return begin + position + 1
             at = begin
     return at
 
 
-def stamped(data: bytes, offset: int, notes: Sequence[Note], bytes_max: int, *, last: bool) -> tuple[bytes, int]:
+def add_timestamps(
+    data: bytes, offset: int, marks: Sequence[TimeMark], bytes_max: int, *, last: bool
+) -> tuple[bytes, int]:
     """Return whole lines, each behind its time, and how many bytes of the data they are; one line at least if any.
 
     An unfinished one waits for its end, unless it is very long, or the `last`.
@@ -140,12 +142,12 @@ def stamped(data: bytes, offset: int, notes: Sequence[Note], bytes_max: int, *, 
             if len(line) < LINE_BYTES_MAX and not last:
                 break
             line += b"\n"
-        place = max(0, bisect_right(notes, offset + used, key=_offset) - 1)
-        lines.append(_time(notes[place].unix_ms if notes else 0) + line)
+        position = max(0, bisect_right(marks, offset + used, key=_offset) - 1)
+        lines.append(_format_timestamp(marks[position].unix_ms if marks else 0) + line)
         used, size = end, size + len(lines[-1])
     return b"".join(lines), used
 
 
-def _time(unix_ms: int) -> bytes:
-    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z ".encode()
+def _format_timestamp(unix_ms: int) -> bytes:
+    timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return f"{timestamp:%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z ".encode()

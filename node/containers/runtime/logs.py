@@ -22,19 +22,19 @@ from pathlib import Path
 
 from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
 
-LOOKS_MAX = 100
+SCANS_MAX = 100
 """How often to look again if the tail keeps moving."""
 
 
 def read_log(directory: Path, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
     """The first kept bytes at or after offset, of one segment. Empty data: nothing more so far."""
-    segments = segments_of(directory, stream)
+    segments = list_segments(directory, stream)
     size = max((start + length for start, length, _ in segments), default=0)
-    for place, (start, length, path) in enumerate(segments):
+    for index, (start, length, path) in enumerate(segments):
         if offset < start + length:
             begin = max(start, offset)
             data = _read(path, begin - start, min(bytes_max, start + length - begin))
-            refused = offset < start and not (place == 1 and _has_slid(segments))
+            refused = offset < start and not (index == 1 and _has_rotated(segments))
             return LogChunk(begin, data, max(size, begin + len(data)), refused)
     return LogChunk(min(max(offset, 0), size), b"", size)
 
@@ -53,11 +53,11 @@ def link_logs(directory: Path, target: Path) -> int:
     """Link all output into another directory; return its size in bytes."""
     size = 0
     for stream in STREAMS:
-        for _, length, path in segments_of(directory, stream):
+        for _, length, path in list_segments(directory, stream):
             size += length
             _link(path, target)
             with suppress(FileNotFoundError):
-                _link(times_of(path), target)
+                _link(times_path(path), target)
     return size
 
 
@@ -70,33 +70,33 @@ def _link(path: Path, target: Path) -> None:
         shutil.copy2(path, target / path.name)
 
 
-def times_of(segment: Path) -> Path:
+def times_path(segment: Path) -> Path:
     return segment.with_name(f"times.{segment.name}")
 
 
-def segments_of(directory: Path, stream: Stream) -> list[tuple[int, int, Path]]:
+def list_segments(directory: Path, stream: Stream) -> list[tuple[int, int, Path]]:
     """Return (offset of the first byte, bytes, file) of each segment, in order."""
-    for _ in range(LOOKS_MAX):
-        segments, whole = _look(directory, stream)
-        if whole:
+    for _ in range(SCANS_MAX):
+        segments, complete = _scan_segments(directory, stream)
+        if complete:
             break
     return sorted(segments)
 
 
-def _look(directory: Path, stream: Stream) -> tuple[list[tuple[int, int, Path]], bool]:
+def _scan_segments(directory: Path, stream: Stream) -> tuple[list[tuple[int, int, Path]], bool]:
     """Return the segments, and whether they are complete: the tail may have moved on to a new file meanwhile."""
-    segments, whole = [], True
+    segments, complete = [], True
     for entry in os.scandir(directory):
         name, _, start = entry.name.partition(".")
         if name == stream and (start.isdigit() or not start):
             try:
                 segments.append((int(start or 0), entry.stat().st_size, Path(entry.path)))
             except FileNotFoundError:
-                whole = False
-    return segments, whole
+                complete = False
+    return segments, complete
 
 
-def _has_slid(segments: list[tuple[int, int, Path]]) -> bool:
+def _has_rotated(segments: list[tuple[int, int, Path]]) -> bool:
     """Whether the tail has moved on from the head: then the head is full, twice as long as what moves."""
     return len(segments) == 3 and segments[0][1] >= 2 * segments[1][1]
 

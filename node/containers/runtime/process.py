@@ -14,13 +14,13 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 from node.containers.runtime import launcher
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.protocol import Usage
-from node.containers.runtime.runtime import Runtime, set_to_at_once, supervisor_options
+from node.containers.runtime.runtime import Runtime, run_inline, supervisor_options
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
-from node.containers.runtime.workers import Orders, Workers
+from node.containers.runtime.workers import Directives, Workers
 
 TREE_MAX = 10_000
 """Processes counted for one container; a fork bomb must not stop the agent."""
@@ -39,11 +39,11 @@ class ProcessRuntime(Runtime):
     def features(self) -> frozenset[Feature]:
         return frozenset()
 
-    async def _set_to(self, name: str, work: Callable[..., None], *arguments: object) -> None:
-        await set_to_at_once(work, *arguments)
+    async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
+        await run_inline(work, *arguments)
 
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
-        directory.write_orders(_orders(spec))
+        directory.write_directives(_directives(spec))
 
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
         return list(spec.argv), _environment(spec)
@@ -63,14 +63,14 @@ class ProcessRuntime(Runtime):
 
 class _PlainWorkers(Workers):
     def files(self, spec: ContainerSpec) -> Mapping[str, bytes]:
-        return {"command": launcher.command(spec.argv, _environment(spec))}
+        return {"command": launcher.encode_command(spec.argv, _environment(spec))}
 
-    async def enter(self, spec: ContainerSpec) -> Orders:
+    async def enter(self, spec: ContainerSpec) -> Directives:
         await trio.lowlevel.checkpoint()
-        return _orders(spec)
+        return _directives(spec)
 
 
-def _orders(spec: ContainerSpec) -> Orders:
+def _directives(spec: ContainerSpec) -> Directives:
     return [("kind", "process"), *supervisor_options(spec), ("workdir", spec.workdir)]
 
 
@@ -88,11 +88,11 @@ def _home() -> str:
 
 def _descendants(pid: int) -> list[int]:
     descendants: list[int] = []
-    waiting = [pid]
-    while waiting and len(descendants) < TREE_MAX:
-        parent = waiting.pop()
-        children = text_of(Path(f"/proc/{parent}/task/{parent}/children")).split()
-        waiting += (new := [int(child) for child in children])
+    pending = [pid]
+    while pending and len(descendants) < TREE_MAX:
+        parent = pending.pop()
+        children = read_text_or_empty(Path(f"/proc/{parent}/task/{parent}/children")).split()
+        pending += (new := [int(child) for child in children])
         descendants += new
     return descendants
 

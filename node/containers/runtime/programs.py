@@ -14,13 +14,13 @@ SOURCES = (supervisor.SOURCE, launcher.SOURCE, steps.SOURCE)
 
 
 def main() -> None:
-    built = {source: supervisor.compiled(source, source.parent) for source in SOURCES}
+    built = {source: supervisor.ensure_compiled(source, source.parent) for source in SOURCES}
     if lxc_execute := shutil.which("lxc-execute"):  # the only one to try the library with
         built[cgroup_joiner.SOURCE] = cgroup_joiner.build(cgroup_joiner.SOURCE.parent, lxc_execute)
     for source, program in built.items():
-        for former in source.parent.glob(f"{source.stem}-*"):
-            if former != program:
-                former.unlink()
+        for existing in source.parent.glob(f"{source.stem}-*"):
+            if existing != program:
+                existing.unlink()
         if program is not None:
             program.chmod(0o755)  # whatever the umask is: the users of containers execute it
 

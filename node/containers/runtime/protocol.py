@@ -13,14 +13,14 @@ from node.containers.runtime.spec import ContainerSpec
 
 Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
-Whom = Literal["all", "command", "steps"]
-WHOM: tuple[Whom, ...] = ("all", "command", "steps")
+SignalTarget = Literal["all", "command", "steps"]
+SIGNAL_TARGETS: tuple[SignalTarget, ...] = ("all", "command", "steps")
 """Whom a signal is for: everything inside, the container's command alone, or what that started; where it started
 some of it by `srun`, only that. By their place: the supervisor's own words."""
 
 
 @dataclass(frozen=True, slots=True)
-class Entrance:
+class AttachCommand:
     """How to run something inside a container that runs: as a child of the agent, on the agent's host."""
 
     command: tuple[str, ...]
@@ -67,7 +67,7 @@ class Usage:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveredContainer:
     """What `recover` found under a name. Exactly one of running and exit holds."""
 
     name: str

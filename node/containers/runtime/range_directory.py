@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.containers.runtime import supervisor
-from node.containers.runtime.directory import ContainerDirectory, exit_of
+from node.containers.runtime.directory import ContainerDirectory, parse_exit
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
@@ -32,7 +32,7 @@ JOURNAL_BYTES_MAX = 4 << 20
 """Read at once; a thousand tasks write 2 MiB at most."""
 
 
-class Step(enum.StrEnum):
+class JournalStep(enum.StrEnum):
     BEGAN = "began"  # before its command is started
     ENDED = "ended"  # MORE: as in a container's `exit`, with tabs for line ends
     WROTE = "wrote"  # the same, and it has a directory
@@ -40,19 +40,19 @@ class Step(enum.StrEnum):
     LEFT = "left"  # the worker takes no more, and has left nothing behind
 
 
-_LINE = re.compile(rf"^({'|'.join(Step)}) (\d+) (\d+) ([^\0\n]*) \.$", re.MULTILINE)
+_LINE = re.compile(rf"^({'|'.join(JournalStep)}) (\d+) (\d+) ([^\0\n]*) \.$", re.MULTILINE)
 """A power loss leaves NULs where the disk had not got to."""
 
 
-class Entry(NamedTuple):
-    step: Step
+class JournalEntry(NamedTuple):
+    step: JournalStep
     worker: int
     place: int
-    more: str
+    details: str
 
     @property
     def exit(self) -> Exit:
-        return exit_of({key: value for key, _, value in (line.partition(" ") for line in self.more.split("\t"))})
+        return parse_exit({key: value for key, _, value in (line.partition(" ") for line in self.details.split("\t"))})
 
 
 class RangeDirectory(ContainerDirectory):
@@ -63,7 +63,7 @@ class RangeDirectory(ContainerDirectory):
 
     def fill(self, spec: ContainerSpec, files: Mapping[str, bytes], tasks: Sequence[Iterable[str]]) -> None:
         """Make the directory, with the texts of each task; `close` has to follow. Raises SpecError, OSError."""
-        joined = ("\0".join((f"p{place}", *texts)) for place, texts in enumerate(tasks))
+        joined = ("\0".join((f"p{position}", *texts)) for position, texts in enumerate(tasks))
         records = [text.encode("utf-8", "surrogateescape") for text in joined]
         self._task_bytes = max(map(len, records)) + 3
         if self._task_bytes > TASK_BYTES_MAX:
@@ -71,16 +71,18 @@ class RangeDirectory(ContainerDirectory):
         self.create(spec)
         padded = b"".join(record.ljust(self._task_bytes - 1, b"\0") + b"." for record in records)
         for name, content in {**files, "tasks": padded, "journal": b""}.items():
-            self.write_once(name, content)
+            self.write_in_place(name, content)
         self._lock = self.lock()
         self._tasks = os.open(f"{self.path}/tasks", os.O_RDONLY | os.O_CLOEXEC)
 
-    def start(self, program: Sequence[str], workers: range, orders: Iterable[tuple[str, object]]) -> supervisor.Spawned:
+    def start(
+        self, program: Sequence[str], workers: range, directives: Iterable[tuple[str, object]]
+    ) -> supervisor.SpawnedSupervisor:
         """Start workers; `started` returns when none of them is in the range any more. Raises OSError."""
         name = f"orders.{workers.start}"
-        self.write_orders((*orders, ("task_bytes", self._task_bytes)), name)
-        words = [*program, "--range", str(self.path), name, str(workers.start), str(len(workers))]
-        return supervisor.spawn_with(words, {}, self._lock, self._tasks)
+        self.write_directives((*directives, ("task_bytes", self._task_bytes)), name)
+        command = [*program, "--range", str(self.path), name, str(workers.start), str(len(workers))]
+        return supervisor.spawn_with(command, {}, self._lock, self._tasks)
 
     def shorten(self, keep: int) -> int:
         """Let workers take only the first tasks; return how many they may have got, perhaps more. OSError."""
@@ -90,14 +92,17 @@ class RangeDirectory(ContainerDirectory):
         # The kernel answers once a worker that reads just now has its task.
         return max(keep, -(-os.lseek(self._tasks, 0, os.SEEK_CUR) // self._task_bytes))
 
-    def read_journal(self) -> list[Entry]:
+    def read_journal(self) -> list[JournalEntry]:
         """Return what was written since the last call. Raises OSError."""
         with open(f"{self.path}/journal", "rb", buffering=0) as journal:
             new = os.pread(journal.fileno(), JOURNAL_BYTES_MAX, self._read_bytes)
-        whole = new[: new.rfind(b"\n") + 1]
-        self._read_bytes += len(whole)
-        lines = _LINE.findall(whole.decode(errors="replace"))
-        return [Entry(Step(step), int(worker), int(place), more) for step, worker, place, more in lines]
+        complete = new[: new.rfind(b"\n") + 1]
+        self._read_bytes += len(complete)
+        lines = _LINE.findall(complete.decode(errors="replace"))
+        return [
+            JournalEntry(JournalStep(step), int(worker), int(position), details)
+            for step, worker, position, details in lines
+        ]
 
     def close(self) -> None:
         """No more workers are started."""

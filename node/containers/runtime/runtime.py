@@ -27,7 +27,7 @@ import trio
 from node.base.host.cgroups import Demand
 from node.base.host.inventory import Pressure
 from node.containers.runtime import logs, supervisor
-from node.containers.runtime.directory import ContainerDirectory, all_directories, finish_removals, removed_name
+from node.containers.runtime.directory import ContainerDirectory, all_directories, finish_removals, strip_removal_marker
 from node.containers.runtime.directory_pool import DirectoryPool
 from node.containers.runtime.errors import (
     ContainerError,
@@ -38,25 +38,34 @@ from node.containers.runtime.errors import (
     UnsupportedError,
     UpdateError,
 )
-from node.containers.runtime.protocol import WHOM, Entrance, Exit, LogChunk, Recovered, Stream, Usage, Whom
+from node.containers.runtime.protocol import (
+    SIGNAL_TARGETS,
+    AttachCommand,
+    Exit,
+    LogChunk,
+    RecoveredContainer,
+    SignalTarget,
+    Stream,
+    Usage,
+)
 from node.containers.runtime.spec import (
     NAME_PATTERN,
     SYSTEMD_HALT,
     ContainerSpec,
     Feature,
-    name_taken,
-    unmet,
+    missing_features,
+    name_taken_error,
     with_limits,
 )
-from node.containers.runtime.start_failure import not_started
+from node.containers.runtime.start_failure import start_error_for
 from node.containers.runtime.workers import Workers
 
 if TYPE_CHECKING:
-    from node.containers.runtime.lxc.throttling import Squeezer
+    from node.containers.runtime.lxc.throttling import Throttler
 
 KILL_TIMEOUT_S = 10.0
-KILL_ALONE_TIMEOUT_S = 5.0
-ORDER_TIMEOUT_S = 5.0
+SUPERVISOR_EXIT_TIMEOUT_S = 5.0
+DIRECTIVE_TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.002
 
 
@@ -65,10 +74,10 @@ def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
     return [
         ("grace_ms", int(spec.stop_grace_s * 1000)),
         ("time_limit_ms", _time_limit_ms(spec)),
-        ("stop_signal", _number(spec.stop_signal)),
-        ("warn_signal", _number(spec.warn_signal) if spec.warn_signal else 0),
+        ("stop_signal", _signal_number(spec.stop_signal)),
+        ("warn_signal", _signal_number(spec.warn_signal) if spec.warn_signal else 0),
         ("warn_ms", int(spec.warn_s * 1000)),
-        ("warn_whom", WHOM.index("command" if spec.warn_alone else "steps" if spec.warn_steps else "all")),
+        ("warn_whom", SIGNAL_TARGETS.index("command" if spec.warn_alone else "steps" if spec.warn_steps else "all")),
         ("log_bytes", spec.log_bytes_max),
         ("terminal", int(spec.terminal)),
         ("stdin_open", int(spec.stdin_open)),
@@ -79,13 +88,13 @@ def _time_limit_ms(spec: ContainerSpec) -> int:
     return math.ceil((spec.time_limit_s or 0) * 1000)
 
 
-async def set_to_at_once(work: Callable[..., None], *arguments: object) -> None:
+async def run_inline(work: Callable[..., None], *arguments: object) -> None:
     """Where it is a handful of small files: that is less work than the way to a thread and back."""
     await trio.lowlevel.checkpoint()
     work(*arguments)
 
 
-def _number(name: str) -> int:
+def _signal_number(name: str) -> int:
     return signal.SIGRTMIN + 3 if name == SYSTEMD_HALT else signal.Signals[f"SIG{name}"].value
 
 
@@ -99,7 +108,7 @@ class Runtime(ABC):
         self._root = root / "containers"
         self._program = tuple(program)
         self._running: set[str] = set()
-        self._children: dict[str, supervisor.Spawned] = {}
+        self._children: dict[str, supervisor.SpawnedSupervisor] = {}
         self._directories: dict[str, ContainerDirectory] = {}
         self._root.mkdir(mode=0o711, parents=True, exist_ok=True)
         self._spares = DirectoryPool(self._root)
@@ -119,7 +128,7 @@ class Runtime(ABC):
         return frozenset()
 
     @property
-    def squeezer(self) -> Squeezer | None:
+    def throttler(self) -> Throttler | None:
         """None: its containers can't be held below their limits."""
         return None
 
@@ -143,7 +152,7 @@ class Runtime(ABC):
         """After the start: what is wrong with it, if anything."""
         return None
 
-    async def _set_to(self, name: str, work: Callable[..., None], *arguments: object) -> None:
+    async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
         """Does what sets up a container or clears it away: in a thread, for it may take long."""
         await trio.to_thread.run_sync(work, *arguments)
 
@@ -152,8 +161,8 @@ class Runtime(ABC):
         back the former ones; called with a difference only."""
         raise UnsupportedError(self.name, ("limits",))
 
-    def _explain(self, directory: ContainerDirectory, ending: Exit) -> Exit:
-        return ending
+    def _explain(self, directory: ContainerDirectory, exit_: Exit) -> Exit:
+        return exit_
 
     async def reserve(self, spec: ContainerSpec) -> None:
         """Begins what `prepare` would, without what needs the spec's network; it may be left out. Raises as `prepare`.
@@ -162,10 +171,10 @@ class Runtime(ABC):
 
     async def prepare(self, spec: ContainerSpec) -> None:
         """Makes everything but the processes. Raises UnsupportedError, StartError; SpecError for a name in use."""
-        missing = unmet(spec, self.features)
+        missing = missing_features(spec, self.features)
         if missing:
             raise UnsupportedError(self.name, missing)
-        await self._set_to(spec.name, self._prepare, spec)
+        await self._run_blocking(spec.name, self._prepare, spec)
 
     def _prepare(self, spec: ContainerSpec) -> None:
         directory, spare = self._directory(spec.name), self._spares.take()
@@ -173,10 +182,10 @@ class Runtime(ABC):
             directory.create(spec, spare)
         except OSError as error:
             if spare is not None:
-                self._spares.give_back(spare)
+                self._spares.put_back(spare)
             if not isinstance(error, FileExistsError):
                 raise
-            raise name_taken(spec.name) from None
+            raise name_taken_error(spec.name) from None
         self._directories[spec.name] = directory
         try:
             self._set_up(spec, directory)
@@ -185,7 +194,7 @@ class Runtime(ABC):
 
     async def start(self, spec: ContainerSpec) -> int:
         """Runs a prepared container; returns its supervisor's pid when its command is being executed. StartError."""
-        directory = self._known(spec.name)
+        directory = self._existing_directory(spec.name)
         try:
             spawned = self._supervise(spec, directory)
         except OSError as error:
@@ -194,30 +203,30 @@ class Runtime(ABC):
         self._running.add(spec.name)
         if await spawned.started():
             await self._check_started(spec, directory)
-        elif (ending := await self.wait(spec.name)).started_unix_s is None:
-            raise not_started(spec.name, ending)
+        elif (exit_ := await self.wait(spec.name)).started_unix_s is None:
+            raise start_error_for(spec.name, exit_)
         return spawned.pid
 
-    def _supervise(self, spec: ContainerSpec, directory: ContainerDirectory) -> supervisor.Spawned:
+    def _supervise(self, spec: ContainerSpec, directory: ContainerDirectory) -> supervisor.SpawnedSupervisor:
         command, env = self._command(spec, directory)
         return supervisor.spawn([*self._program, str(directory.path), *command], directory, env)
 
-    def adopt(self, name: str) -> Recovered:
+    def adopt(self, name: str) -> RecoveredContainer:
         """Take over a task that has left its range: its worker has given it a directory, and supervises it."""
         self._running.add(name)
         directory = self._directory(name)
-        return Recovered(name, running=True, spec=directory.spec(), started_unix_s=directory.started_unix_s())
+        return RecoveredContainer(name, running=True, spec=directory.spec(), started_unix_s=directory.started_unix_s())
 
     async def _check_started(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
-        wrong = self._verify(spec)
-        if wrong is None:
+        problem = self._verify(spec)
+        if problem is None:
             return
-        with trio.move_on_after(KILL_ALONE_TIMEOUT_S):  # perhaps it has just ended and is being cleared away
+        with trio.move_on_after(SUPERVISOR_EXIT_TIMEOUT_S):  # perhaps it has just ended and is being cleared away
             await supervisor.wait_gone(directory)
             return
         await self.kill(spec.name)
         await self.wait(spec.name)
-        raise StartError(spec.name, wrong)
+        raise StartError(spec.name, problem)
 
     async def update(self, spec: ContainerSpec) -> None:
         """Changes a running container's limits to those of this spec, and reads them back; its time limit and its
@@ -225,10 +234,10 @@ class Runtime(ABC):
 
         Raises ContainerError, with the former limits in force again; UnsupportedError as `prepare`.
         """
-        missing = unmet(spec, self.features)
+        missing = missing_features(spec, self.features)
         if missing:
             raise UnsupportedError(self.name, missing)
-        directory = self._known(spec.name)
+        directory = self._existing_directory(spec.name)
         old = directory.spec()
         if old is None or directory.exit() is not None or not directory.is_locked():
             raise UpdateError(spec.name, "it is not running")
@@ -236,19 +245,19 @@ class Runtime(ABC):
         if new == old:
             return
         await trio.to_thread.run_sync(self._update, directory, old, new)
-        if new.time_limit_s != old.time_limit_s and (why := await self._set_time_limit(directory, new)):
+        if new.time_limit_s != old.time_limit_s and (reason := await self._set_time_limit(directory, new)):
             await trio.to_thread.run_sync(self._update, directory, new, old)
-            raise UpdateError(spec.name, why)
+            raise UpdateError(spec.name, reason)
 
     async def _set_time_limit(self, directory: ContainerDirectory, spec: ContainerSpec) -> str:
         """Return why its supervisor keeps the former one, if it does."""
         try:
-            taken = await self._order(directory, "time_limit", str(_time_limit_ms(spec)))
+            accepted = await self._send_directive(directory, "time_limit", str(_time_limit_ms(spec)))
         except OSError as error:
             return str(error)
         return (
             ""
-            if taken
+            if accepted
             else "the new time limit was not accepted, because the container is exiting or was started by an earlier "
             "release"
         )
@@ -256,51 +265,53 @@ class Runtime(ABC):
     def _update(self, directory: ContainerDirectory, old: ContainerSpec, new: ContainerSpec) -> None:
         """The intent is written first: whoever takes over after a death in between changes from there."""
         try:
-            directory.write_changed(new)
+            directory.write_updated_spec(new)
             if with_limits(old, new) != old:
                 self._change(old, new)
         except (ContainerError, OSError) as error:
             with suppress(OSError):
-                directory.write_changed(old)
+                directory.write_updated_spec(old)
             raise (error if isinstance(error, ContainerError) else UpdateError(old.name, str(error))) from error
 
     async def stop(self, name: str, grace_s: float) -> None:
         """The stop signal to all its processes, after the grace SIGKILL. Returns at once; `wait` tells the end.
         Frozen containers are thawed first. Nothing happens to one that has ended."""
-        directory = self._known(name)
+        directory = self._existing_directory(name)
         try:
             directory.write("stop", str(max(0, int(grace_s * 1000))).encode())
             await self._notify(directory)
         except OSError:  # a full disk: by signal, which knows the spec's grace and none
             supervisor.send_signal(directory, signal.SIGINT if grace_s > 0 else signal.SIGQUIT)
 
-    async def signal(self, name: str, signal_name: str, whom: Whom) -> None:
+    async def signal(self, name: str, signal_name: str, target: SignalTarget) -> None:
         """Sends a signal, by its name without SIG; a frozen container gets it when it goes on. Raises
         UnknownContainerError, SignalError."""
-        directory = self._known(name)
+        directory = self._existing_directory(name)
         if not directory.is_locked() or directory.exit() is not None:
             raise SignalError(name, "it is not running")
-        sent = await self._order(directory, "signal", f"{_number(signal_name)} {WHOM.index(whom)}")
+        sent = await self._send_directive(
+            directory, "signal", f"{_signal_number(signal_name)} {SIGNAL_TARGETS.index(target)}"
+        )
         if not sent and directory.is_locked():
             raise SignalError(
                 name,
                 "its supervisor does not respond, and may belong to an older release that does not support signals",
             )
 
-    async def _order(self, directory: ContainerDirectory, name: str, text: str) -> bool:
+    async def _send_directive(self, directory: ContainerDirectory, name: str, text: str) -> bool:
         """Return whether the supervisor took an order, which it shows by removing the file. Else it is taken back."""
-        order, taken = directory.path / name, True
+        path, accepted = directory.path / name, True
         directory.write(name, text.encode())
         try:
-            with trio.move_on_after(ORDER_TIMEOUT_S):
+            with trio.move_on_after(DIRECTIVE_TIMEOUT_S):
                 await self._notify(directory)
-                while order.exists() and directory.is_locked():  # noqa: ASYNC110
+                while path.exists() and directory.is_locked():  # noqa: ASYNC110
                     await trio.sleep(POLL_INTERVAL_S)
         finally:
             with suppress(FileNotFoundError):
-                order.unlink()
-                taken = False
-        return taken
+                path.unlink()
+                accepted = False
+        return accepted
 
     async def freeze(self, name: str) -> None:
         """Stops all its processes where they are, memory kept; returns when they stand. Its time limit and its lease
@@ -316,7 +327,7 @@ class Runtime(ABC):
         """Asks the kernel, so another program or an earlier agent may have frozen it. False for unknown names."""
         return False
 
-    def entrance(self, name: str, *, tty: bool = False) -> Entrance:
+    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
         """The same namespaces, control groups, seccomp filter and capabilities as the container's own processes have.
         Raises UnknownContainerError, UnsupportedError, EnterError."""
         raise UnsupportedError(self.name, ("enter",))
@@ -328,11 +339,13 @@ class Runtime(ABC):
     async def set_lease(self, name: str, lease_s: float) -> None:
         """From now on the supervisor stops the container unless this is called again within lease_s seconds,
         whatever happens to the agent. Time while the host sleeps counts."""
-        directory = self._known(name)
+        directory = self._existing_directory(name)
         deadline_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + lease_s) * 1000)
-        former_ms = directory.lease_deadline_ms()
+        previous_ms = directory.lease_deadline_ms()
         directory.write_lease(deadline_ms)
-        if former_ms is None or deadline_ms < former_ms:  # a supervisor looks again by itself when a lease has passed
+        if (
+            previous_ms is None or deadline_ms < previous_ms
+        ):  # a supervisor looks again by itself when a lease has passed
             await self._notify(directory)
 
     async def _notify(self, directory: ContainerDirectory) -> None:
@@ -342,23 +355,23 @@ class Runtime(ABC):
 
     async def wait(self, name: str) -> Exit:
         """Returns the exit as soon as it is known, at once for an ended container. May be called concurrently."""
-        directory = self._known(name)
+        directory = self._existing_directory(name)
         if not self._is_reaped(name):
-            await self._children[name].wait_over()
-        ending = directory.exit()
-        if ending is None:
+            await self._children[name].wait_exited()
+        exit_ = directory.exit()
+        if exit_ is None:
             await supervisor.wait_gone(directory)
-            ending = directory.exit()
-        if ending is None and not directory.had_supervisor():
+            exit_ = directory.exit()
+        if exit_ is None and not directory.had_supervisor():
             raise UnknownContainerError(f"Container {name} was prepared but not started.")
-        if ending is None:
-            ending = await trio.to_thread.run_sync(self._bury, directory)
+        if exit_ is None:
+            exit_ = await trio.to_thread.run_sync(self._record_lost, directory)
         self._forget(name)
-        return self._explain(directory, ending)
+        return self._explain(directory, exit_)
 
-    def _bury(self, directory: ContainerDirectory) -> Exit:
+    def _record_lost(self, directory: ContainerDirectory) -> Exit:
         """Settles a container that has neither supervisor nor exit. In a thread."""
-        if not directory.of_this_boot():
+        if not directory.is_from_this_boot():
             error = "the host was restarted while it was running"
         elif directory.had_supervisor():
             error = "its supervisor was killed, which also killed the container"
@@ -366,9 +379,9 @@ class Runtime(ABC):
             error = "the agent exited before the container was started"
         self._clean(directory.name)
         directory.write_exit(Exit(started_unix_s=directory.started_unix_s(), ended_unix_s=time.time(), error=error))
-        ending = directory.exit()
-        assert ending is not None, "just written"
-        return ending
+        exit_ = directory.exit()
+        assert exit_ is not None, "just written"
+        return exit_
 
     def _forget(self, name: str) -> None:
         self._running.discard(name)
@@ -376,57 +389,59 @@ class Runtime(ABC):
 
     def _is_reaped(self, name: str) -> bool:
         """Whether nothing is left of the supervisor, as far as it was this process that started it."""
-        if name in self._children and self._children[name].is_over():
+        if name in self._children and self._children[name].try_reap():
             del self._children[name]
         return name not in self._children
 
-    async def recover(self) -> list[Recovered]:
+    async def recover(self) -> list[RecoveredContainer]:
         """Everything in the runtime's directory, after an agent's restart: call it once, before anything else."""
         return await trio.to_thread.run_sync(self._recover)
 
-    def _recover(self) -> list[Recovered]:
+    def _recover(self) -> list[RecoveredContainer]:
         self._spares.remove_all()
         finish_removals(self._root)
-        containers = [self._settle(directory) for directory in all_directories(self._root)]
+        containers = [self._recover_one(directory) for directory in all_directories(self._root)]
         self._running = {container.name for container in containers if container.running}
         return containers
 
-    def _settle(self, directory: ContainerDirectory) -> Recovered:
+    def _recover_one(self, directory: ContainerDirectory) -> RecoveredContainer:
         """An exit that is written is the end, even while its supervisor takes a moment to go."""
         spec = directory.spec()
         if directory.exit() is None and directory.is_locked():
-            return Recovered(directory.name, running=True, spec=spec, started_unix_s=directory.started_unix_s())
-        ending = directory.exit()
-        ending = self._explain(directory, ending) if ending is not None else self._bury(directory)
-        return Recovered(directory.name, running=False, exit=ending, spec=spec)
+            return RecoveredContainer(
+                directory.name, running=True, spec=spec, started_unix_s=directory.started_unix_s()
+            )
+        exit_ = directory.exit()
+        exit_ = self._explain(directory, exit_) if exit_ is not None else self._record_lost(directory)
+        return RecoveredContainer(directory.name, running=False, exit=exit_, spec=spec)
 
     async def remove(self, name: str) -> None:
         """Kills what runs and removes every trace. Idempotent; an unknown name is no error."""
         directory = self._directory(name)
         if directory.is_locked():
-            await self._end(directory)
+            await self._kill_and_wait(directory)
         self._forget(name)
         self._directories.pop(name, None)
-        await self._set_to(name, self._clean_and_discard, directory)
+        await self._run_blocking(name, self._clean_and_discard, directory)
         self._forget(name)
-        if (left := self._children.pop(name, None)) is not None:
-            left.close()
+        if (child := self._children.pop(name, None)) is not None:
+            child.close()
 
     def _clean_and_discard(self, directory: ContainerDirectory) -> None:
         self._clean(directory.name)
-        if not self._spares.give(directory.path):
+        if not self._spares.recycle(directory.path):
             directory.discard()
 
-    async def _end(self, directory: ContainerDirectory) -> None:
+    async def _kill_and_wait(self, directory: ContainerDirectory) -> None:
         """By its supervisor; without it, should it not obey."""
         with trio.move_on_after(KILL_TIMEOUT_S):
             await self.kill(directory.name)
             if directory.name in self._children:
-                await self._children[directory.name].wait_over()
+                await self._children[directory.name].wait_exited()
             await supervisor.wait_gone(directory)
             return
         supervisor.send_signal(directory, signal.SIGKILL)
-        with trio.move_on_after(KILL_ALONE_TIMEOUT_S):
+        with trio.move_on_after(SUPERVISOR_EXIT_TIMEOUT_S):
             await supervisor.wait_gone(directory)
             return
         raise ContainerError(
@@ -442,16 +457,16 @@ class Runtime(ABC):
                 samples[name] = self._sample(name)
         return samples
 
-    async def written(self, *, files: bool = False) -> Mapping[str, int]:
+    async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
         """What each container has on this host's disk, by name, those that are being removed too: bytes, or files.
         Takes as long as it takes to look at all these files. Raises OSError."""
         unit = "--inodes" if files else "--block-size=1"
         # A program of its own: folders in folders made to trip whoever walks through them can't harm the agent.
         command = ["du", "--one-file-system", "--max-depth=1", unit, str(self._root)]
-        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
-        rows = (line.split("\t") for line in done.stdout.decode(errors="replace").splitlines())
+        result = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+        rows = (line.split("\t") for line in result.stdout.decode(errors="replace").splitlines())
         amounts = {path.removeprefix(f"{self._root}/"): int(amount) for amount, path in rows}
-        return {removed_name(name): amount for name, amount in amounts.items()}
+        return {strip_removal_marker(name): amount for name, amount in amounts.items()}
 
     def demand(self) -> Mapping[str, Demand]:
         """The same, with what they have to wait for; for now and then, as it costs several times as much."""
@@ -478,7 +493,7 @@ class Runtime(ABC):
 
     def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
         """Raises UnknownContainerError."""
-        return logs.read_log(self._known(name).path, stream, offset, bytes_max)
+        return logs.read_log(self._existing_directory(name).path, stream, offset, bytes_max)
 
     def await_reader(self, name: str, stream: Stream, offset: int, wait_s: float) -> None:
         """Tells that a reader has read the stream up to this offset.
@@ -486,12 +501,12 @@ class Runtime(ABC):
         For a while nothing after it is dropped, and the command waits if there is no room for more. Raises
         UnknownContainerError, OSError.
         """
-        logs.await_reader(self._known(name).path, stream, offset, wait_s)
+        logs.await_reader(self._existing_directory(name).path, stream, offset, wait_s)
 
     def link_logs(self, name: str, directory: Path) -> int:
         """Has what a container wrote in another directory, too, as logs.py reads it; returns how many bytes that are.
         Raises UnknownContainerError, OSError."""
-        return logs.link_logs(self._known(name).path, directory)
+        return logs.link_logs(self._existing_directory(name).path, directory)
 
     def first_process(self, name: str) -> int | None:
         """The number on the host of a container's process 1; None where it runs no more, or has none of its own."""
@@ -500,7 +515,7 @@ class Runtime(ABC):
     def command_processes(self, name: str) -> set[int]:
         """Processes that are there only once its command is executed, and until it ends. A start is told earlier, and
         an end later: on a busy host by seconds."""
-        directory = self._known(name)
+        directory = self._existing_directory(name)
         pid = directory.supervisor_pid() if directory.exit() is None and directory.is_locked() else None
         return set() if pid is None else {pid}
 
@@ -534,7 +549,7 @@ class Runtime(ABC):
             )
         return ContainerDirectory(self._root / name)
 
-    def _known(self, name: str) -> ContainerDirectory:
+    def _existing_directory(self, name: str) -> ContainerDirectory:
         directory = self._directory(name)
         if name not in self._directories and not directory.exists():
             raise UnknownContainerError(f"Container {name} does not exist on this node.")

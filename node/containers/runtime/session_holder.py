@@ -24,15 +24,15 @@ import termios
 import time
 from _socket import AF_UNIX, SOCK_STREAM, socket
 
-QUESTION = struct.Struct("<cQQdI")
+REQUEST = struct.Struct("<cQQdI")
 """The kind of question, two numbers, how long to wait, and the length of the text that follows."""
-ANSWER = struct.Struct("<qII")
+RESPONSE = struct.Struct("<qII")
 """A number, and the lengths of the two texts that follow."""
-WRITE, READ, CONTROL, ABOUT, END = b"w", b"r", b"c", b"a", b"e"
-RUNS = -1
+WRITE, READ, CONTROL, METADATA, END = b"w", b"r", b"c", b"a", b"e"
+RUNNING = -1
 BUFFER_BYTES = PIPE_BYTES = 1 << 20
 DRAIN_S = 0.5
-LEFT_S, LOOK_S = 3600.0, 1.0
+LINGER_S, POLL_INTERVAL_S = 3600.0, 1.0
 SOCKET_PATH = "/proc/self/fd/{}/{}"
 """A path by the folder's descriptor, because a socket's path may have only 107 letters."""
 
@@ -58,21 +58,21 @@ class Buffer:
 
     def acknowledge(self, offset: int) -> None:
         if offset > self.offset:
-            done = min(offset - self.offset, len(self.data))
-            del self.data[:done]
-            self.offset += done
+            count = min(offset - self.offset, len(self.data))
+            del self.data[:count]
+            self.offset += count
 
     def fill(self) -> bool:
         """Read on; whether there was anything."""
         assert self.source is not None
         try:
-            piece = os.read(self.source, BUFFER_BYTES - len(self.data))
+            chunk = os.read(self.source, BUFFER_BYTES - len(self.data))
         except BlockingIOError:
             return False
         except OSError:  # a terminal that no process has open any more
-            piece = b""
-        self.data += piece
-        if not piece:
+            chunk = b""
+        self.data += chunk
+        if not chunk:
             self.source = None
         return True
 
@@ -80,53 +80,53 @@ class Buffer:
 class Holder:
     """The command, its streams, and the questions that wait."""
 
-    def __init__(self, listener: socket, about: bytes, words: list[str], size: tuple[int, int]) -> None:
-        self.listener, self.about = listener, about
+    def __init__(self, listener: socket, metadata: bytes, argv: list[str], size: tuple[int, int]) -> None:
+        self.listener, self.about = listener, metadata
         self.terminal = size[0] > 0
         self.input: int | None
-        self.ends = _hear_of_ends()
-        self.pid, self.input, sources = _start(words, size)
+        self.sigchld_fd = _open_sigchld_pipe()
+        self.pid, self.input, sources = _start(argv, size)
         self.buffers = [Buffer(source) for source in sources]
-        self.code = RUNS
-        self.taken = 0
+        self.code = RUNNING
+        self.input_offset = 0
         self.writing: list[tuple[socket, memoryview, bool]] = []
         self.reading: list[tuple[socket, float]] = []
-        self.quiet_since_s = self.heard_s = time.monotonic()
+        self.quiet_since_s = self.last_request_s = time.monotonic()
 
     def run(self, path: str) -> None:
-        while self.code == RUNS or (time.monotonic() - self.heard_s < LEFT_S and os.path.exists(path)):
+        while self.code == RUNNING or (time.monotonic() - self.last_request_s < LINGER_S and os.path.exists(path)):
             ready = select.poll()
             ready.register(self.listener, select.POLLIN)
-            if self.code == RUNS:
-                ready.register(self.ends, select.POLLIN)
+            if self.code == RUNNING:
+                ready.register(self.sigchld_fd, select.POLLIN)
             for buffer in self.buffers:
                 if buffer.source is not None and len(buffer.data) < BUFFER_BYTES:
                     ready.register(buffer.source, select.POLLIN)
             if self.writing and self.input is not None:  # the first one is not written yet
                 ready.register(self.input, select.POLLOUT)
-            descriptors = {descriptor for descriptor, _ in ready.poll(self._pause_s() * 1000)}
-            if self.ends in descriptors:
-                self._look()
+            descriptors = {descriptor for descriptor, _ in ready.poll(self._poll_timeout_s() * 1000)}
+            if self.sigchld_fd in descriptors:
+                self._reap_command()
             for buffer in self.buffers:
                 if buffer.source in descriptors and buffer.fill():
                     self.quiet_since_s = time.monotonic()
             self._drain()
             self._write()
-            if self.listener.fileno() in descriptors and not self._answer():
+            if self.listener.fileno() in descriptors and not self._handle_request():
                 return
-            self._tell_readers()
+            self._respond_to_readers()
 
-    def _pause_s(self) -> float:
+    def _poll_timeout_s(self) -> float:
         now_s = time.monotonic()
         until_s = [wait_until_s for _, wait_until_s in self.reading]
-        if self.code != RUNS:
-            until_s += [now_s + LOOK_S]
+        if self.code != RUNNING:
+            until_s += [now_s + POLL_INTERVAL_S]
             if not self._is_drained() and not self._is_full():
                 until_s += [self.quiet_since_s + DRAIN_S]
-        return max(0.0, min(until_s, default=now_s + LEFT_S) - now_s) + 0.001
+        return max(0.0, min(until_s, default=now_s + LINGER_S) - now_s) + 0.001
 
-    def _look(self) -> None:
-        os.read(self.ends, 512)
+    def _reap_command(self) -> None:
+        os.read(self.sigchld_fd, 512)
         ended, status = os.waitpid(self.pid, os.WNOHANG)
         if not ended:  # it was stopped, or goes on
             return
@@ -143,61 +143,61 @@ class Holder:
     def _drain(self) -> None:
         """What the command started may hold its pipes for ever: after its end a quiet moment is the end of them."""
         quiet = time.monotonic() - self.quiet_since_s >= DRAIN_S
-        if self.code != RUNS and quiet and not self._is_full():
+        if self.code != RUNNING and quiet and not self._is_full():
             for buffer in self.buffers:
                 buffer.source = None
 
     def _write(self) -> None:
         """Write what was sent, in order, as far as the command takes it."""
         while self.writing:
-            asker, data, last = self.writing[0]
+            client, data, last = self.writing[0]
             try:
-                done = os.write(self.input, data) if self.input is not None and data else len(data)
+                count = os.write(self.input, data) if self.input is not None and data else len(data)
             except BlockingIOError:
                 return
             except OSError:  # it reads no more: what comes is dropped, as a shell's pipe would break
-                self.input, done = None, len(data)
-            self.taken += done
-            if done < len(data):
-                self.writing[0] = asker, data[done:], last
+                self.input, count = None, len(data)
+            self.input_offset += count
+            if count < len(data):
+                self.writing[0] = client, data[count:], last
                 continue
             del self.writing[0]
             if last and self.input is not None:
                 self._end_input(self.input)
-            _tell(asker, self.taken)
+            _respond(client, self.input_offset)
 
-    def _answer(self) -> bool:
-        asker = socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]
-        asker.settimeout(10)
-        self.heard_s = time.monotonic()
+    def _handle_request(self) -> bool:
+        client = socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]
+        client.settimeout(10)
+        self.last_request_s = time.monotonic()
         try:
-            kind, first, second, wait_s, length = QUESTION.unpack(_received(asker, QUESTION.size))
-            data = _received(asker, length)
+            kind, first, second, wait_s, length = REQUEST.unpack(_receive_exactly(client, REQUEST.size))
+            data = _receive_exactly(client, length)
         except OSError:
-            asker.close()
+            client.close()
             return True
         if kind == READ:
             for buffer, offset in zip(self.buffers, (first, second), strict=False):
                 buffer.acknowledge(offset)
-            self.reading.append((asker, time.monotonic() + wait_s))
+            self.reading.append((client, time.monotonic() + wait_s))
         elif kind == WRITE:
-            self._take(asker, first, data, ended=bool(second))
+            self._queue_input(client, first, data, ended=bool(second))
         elif kind == CONTROL:
             self._control(first, second, data.decode())
-            _tell(asker, 0)
-        elif kind == ABOUT:
-            _tell(asker, self.code, self.about)
+            _respond(client, 0)
+        elif kind == METADATA:
+            _respond(client, self.code, self.about)
         else:
             self._signal(signal.SIGKILL)
             with Suppressed(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
-            _tell(asker, 0)
+            _respond(client, 0)
         return bool(kind != END)
 
-    def _take(self, asker: socket, offset: int, data: bytes, *, ended: bool) -> None:
-        expected = self.taken + sum(len(piece) for _, piece, _ in self.writing)
+    def _queue_input(self, client: socket, offset: int, data: bytes, *, ended: bool) -> None:
+        expected = self.input_offset + sum(len(chunk) for _, chunk, _ in self.writing)
         fresh = data[expected - offset :] if offset <= expected else b""
-        self.writing.append((asker, memoryview(fresh), ended and offset + len(data) <= expected + len(fresh)))
+        self.writing.append((client, memoryview(fresh), ended and offset + len(data) <= expected + len(fresh)))
         self._write()
 
     def _end_input(self, descriptor: int) -> None:
@@ -209,7 +209,7 @@ class Holder:
         self.input = None
 
     def _control(self, rows: int, columns: int, name: str) -> None:
-        if self.terminal and self.code == RUNS and rows and columns:
+        if self.terminal and self.code == RUNNING and rows and columns:
             source = self.buffers[0].source
             if source is not None:
                 resize(source, rows, columns)
@@ -219,7 +219,7 @@ class Holder:
 
     def _signal(self, number: int) -> None:
         """To the command itself: the child of what entered the container, or the process where nothing had to."""
-        if self.code != RUNS:
+        if self.code != RUNNING:
             return
         try:
             with open(f"/proc/{self.pid}/task/{self.pid}/children") as file:
@@ -230,83 +230,83 @@ class Holder:
             with Suppressed(ProcessLookupError):
                 os.kill(pid, number)
 
-    def _tell_readers(self) -> None:
-        over = self.code != RUNS and self._is_drained()
-        news, now_s = over or any(buffer.data for buffer in self.buffers), time.monotonic()
-        for asker, until_s in self.reading:
-            if news or now_s >= until_s:
+    def _respond_to_readers(self) -> None:
+        finished = self.code != RUNNING and self._is_drained()
+        has_update, now_s = finished or any(buffer.data for buffer in self.buffers), time.monotonic()
+        for client, until_s in self.reading:
+            if has_update or now_s >= until_s:
                 texts = [bytes(buffer.data) for buffer in self.buffers]
-                _tell(asker, self.code if over else RUNS, *texts)
-        self.reading = [] if news else [each for each in self.reading if now_s < each[1]]
+                _respond(client, self.code if finished else RUNNING, *texts)
+        self.reading = [] if has_update else [each for each in self.reading if now_s < each[1]]
 
 
-def _received(asker: socket, length: int) -> bytes:
+def _receive_exactly(client: socket, length: int) -> bytes:
     data = bytearray()
     while len(data) < length:
-        piece = asker.recv(length - len(data))
-        if not piece:
+        chunk = client.recv(length - len(data))
+        if not chunk:
             raise OSError("the client disconnected")
-        data += piece
+        data += chunk
     return bytes(data)
 
 
-def _tell(asker: socket, number: int, first: bytes = b"", second: bytes = b"") -> None:
+def _respond(client: socket, number: int, first: bytes = b"", second: bytes = b"") -> None:
     """Send an answer. A client that has gone asks again."""
     with Suppressed(OSError):
-        asker.sendall(ANSWER.pack(number, len(first), len(second)) + first + second)
-    asker.close()
+        client.sendall(RESPONSE.pack(number, len(first), len(second)) + first + second)
+    client.close()
 
 
-def _hear_of_ends() -> int:
+def _open_sigchld_pipe() -> int:
     """A pipe that has something to read once a child's state has changed."""
-    ends, wake = os.pipe()
+    read_fd, wake = os.pipe()
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    return ends
+    return read_fd
 
 
 def resize(terminal: int, rows: int, columns: int) -> None:
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
 
-def _start(words: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]:
+def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]:
     """Start the command; its pid, where its input goes, and where its output comes from."""
-    mine: tuple[int, ...]
+    parent_fds: tuple[int, ...]
     if size[0]:
         ours, theirs = os.openpty()
         resize(ours, *size)
-        ends, mine = (theirs, theirs, theirs), (ours, ours)
+        child_fds, parent_fds = (theirs, theirs, theirs), (ours, ours)
     else:
         pipes = [os.pipe() for _ in range(3)]
-        ends, mine = (pipes[0][0], pipes[1][1], pipes[2][1]), (pipes[0][1], pipes[1][0], pipes[2][0])
+        child_fds, parent_fds = (pipes[0][0], pipes[1][1], pipes[2][1]), (pipes[0][1], pipes[1][0], pipes[2][0])
     pid = os.fork()
     if not pid:
         try:
             os.setsid()
             if size[0]:
-                fcntl.ioctl(ends[0], termios.TIOCSCTTY, 0)
-            for number, end in enumerate(ends):
+                fcntl.ioctl(child_fds[0], termios.TIOCSCTTY, 0)
+            for number, end in enumerate(child_fds):
                 os.dup2(end, number)
             for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
                 signal.signal(number, signal.SIG_DFL)  # a shell's `&` has the agent ignore some, Control-C among them
-            os.execvpe(words[0], words, {})  # noqa: S606
+            os.execvpe(argv[0], argv, {})  # noqa: S606
         finally:
             os._exit(127)
-    for end in {*ends}:
+    for end in {*child_fds}:
         os.close(end)
-    for each in {*mine}:
+    for each in {*parent_fds}:
         os.set_blocking(each, False)
         if not size[0]:  # a piece is what a pipe holds, and each costs a round trip; the kernel may refuse
             with Suppressed(OSError):
                 fcntl.fcntl(each, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which has a name from Python 3.10 on
-    return pid, mine[0], list(mine[1:])
+    return pid, parent_fds[0], list(parent_fds[1:])
 
 
 def main() -> None:
-    folder, token, about, rows, columns, umask, *words = sys.argv[1:]
+    directory, token, metadata, rows, columns, umask, *argv = sys.argv[1:]
     listener = socket(AF_UNIX, SOCK_STREAM)
-    path = SOCKET_PATH.format(os.open(folder, os.O_PATH), token)
+    path = SOCKET_PATH.format(os.open(directory, os.O_PATH), token)
     os.umask(0o177)
     listener.bind(path)
     listener.listen(16)
@@ -320,7 +320,7 @@ def main() -> None:
         os.dup2(null, number)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:
-        Holder(listener, about.encode(), words, (int(rows), int(columns))).run(path)
+        Holder(listener, metadata.encode(), argv, (int(rows), int(columns))).run(path)
     finally:
         with Suppressed(OSError):
             os.unlink(path)

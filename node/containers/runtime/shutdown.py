@@ -16,24 +16,24 @@ from node.containers.runtime import supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories
 
 
-def running(containers: Path) -> list[ContainerDirectory]:
+def running_containers(containers: Path) -> list[ContainerDirectory]:
     return [each for each in all_directories(containers) if each.is_locked()] if containers.is_dir() else []
 
 
-async def end(containers: Iterable[ContainerDirectory]) -> None:
+async def stop_all(containers: Iterable[ContainerDirectory]) -> None:
     async with trio.open_nursery() as nursery:
         for each in containers:
-            nursery.start_soon(_end, each)
+            nursery.start_soon(_stop, each)
 
 
-async def _end(container: ContainerDirectory) -> None:
+async def _stop(container: ContainerDirectory) -> None:
     """End one container. A supervisor that has its lock but not yet its pid needs a moment before it listens."""
     while not supervisor.send_signal(container, signal.SIGTERM) and container.is_locked():  # noqa: ASYNC110
         await trio.sleep(supervisor.POLL_INTERVAL_S)
     await supervisor.wait_gone(container)
 
 
-def out_of_sight(containers: Iterable[ContainerDirectory]) -> list[str]:
+def invisible_containers(containers: Iterable[ContainerDirectory]) -> list[str]:
     """Return the names of those whose supervisor can't be reached from this process namespace."""
     supervisors = ((each, each.supervisor_pid()) for each in containers)
     return [each.name for each, pid in supervisors if pid and not supervisor.holds_lock(each, pid) and each.is_locked()]

@@ -23,51 +23,54 @@ from node.containers.runtime.lxc.exec_failure import NOT_FOUND
 from node.containers.runtime.spec import ContainerSpec
 
 NAME = "test container"
-WHOLE = "/run/fofoca-whole"
-UNCOVER = f"mkdir -p {WHOLE}/proc {WHOLE}/sys && mount -t proc proc {WHOLE}/proc && mount -t sysfs sysfs {WHOLE}/sys"
-COVERED = (
+UNMASKED_DIRECTORY = "/run/fofoca-whole"
+UNMASK_COMMAND = (
+    f"mkdir -p {UNMASKED_DIRECTORY}/proc {UNMASKED_DIRECTORY}/sys && mount -t proc proc {UNMASKED_DIRECTORY}/proc && "
+    f"mount -t sysfs sysfs {UNMASKED_DIRECTORY}/sys"
+)
+MASKED_MESSAGE = (
     "mounts hide parts of /proc or /sys, such as {}, so Linux does not let containers mount their own. If this host is "
     "itself a container, enable nesting for it (LXC: nesting.conf). The following command works until the next boot"
 )
-ELSEWHERE = "if this host is itself a container, enable nesting for it, or use a virtual machine"
+NESTING_HINT = "if this host is itself a container, enable nesting for it, or use a virtual machine"
 
 
 def try_container(host: HostView) -> Finding:
     """Start a container and remove it again; takes a second, and some more where programs have to be compiled."""
     try:
-        why = _in_folder(host)
+        reason = _run_in_temporary_directory(host)
     except (ContainerError, CgroupError, HostError, OSError) as error:
-        why = str(error)
-    if not why:
+        reason = str(error)
+    if not reason:
         return Finding(NAME, Severity.OK, "runs")
-    if "Failed to mount" in why and (covered := host.covered_kernel_files()):
-        return Finding(NAME, Severity.ERROR, why, COVERED.format(covered), UNCOVER)
-    return Finding(NAME, Severity.ERROR, why, "tasks cannot start on this host", ELSEWHERE)
+    if "Failed to mount" in reason and (masked := host.masked_kernel_path()):
+        return Finding(NAME, Severity.ERROR, reason, MASKED_MESSAGE.format(masked), UNMASK_COMMAND)
+    return Finding(NAME, Severity.ERROR, reason, "tasks cannot start on this host", NESTING_HINT)
 
 
-def _in_folder(host: HostView) -> str:
-    folder = Path(tempfile.mkdtemp(prefix=".trial.", dir=host.nearest(host.data_directory)))
+def _run_in_temporary_directory(host: HostView) -> str:
+    directory = Path(tempfile.mkdtemp(prefix=".trial.", dir=host.nearest_existing(host.data_directory)))
     try:
-        folder.chmod(0o711)
-        (folder / "image").mkdir()
-        (folder / "image").chmod(0o755)
-        return trio.run(_run, folder, host.first_user_id)
+        directory.chmod(0o711)
+        (directory / "image").mkdir()
+        (directory / "image").chmod(0o755)
+        return trio.run(_run, directory, host.first_user_id)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-async def _run(folder: Path, user_base: int) -> str:
+async def _run(directory: Path, user_base: int) -> str:
     """Return what went wrong. The image is empty: a container that gets as far as missing its command has it all."""
-    runtime = await open_runtime("lxc", folder, f"fofoca-trial-{os.getpid()}")
+    runtime = await open_runtime("lxc", directory, f"fofoca-trial-{os.getpid()}")
     spec = ContainerSpec(
-        name="trial", argv=("/nothing",), rootfs=folder / "image", user_base=user_base,
+        name="trial", argv=("/nothing",), rootfs=directory / "image", user_base=user_base,
         memory_bytes=64 << 20, cpu_milli=100, pids_max=64, time_limit_s=30,
     )  # fmt: skip
     try:
         await runtime.prepare(spec)
         await runtime.start(spec)
-        ending = await runtime.wait(spec.name)
+        exit_ = await runtime.wait(spec.name)
     finally:
         with trio.CancelScope(shield=True):
             await runtime.purge()
-    return "" if ending.exit_code == NOT_FOUND else ending.error or f"it exited with code {ending.exit_code}"
+    return "" if exit_.exit_code == NOT_FOUND else exit_.error or f"it exited with code {exit_.exit_code}"

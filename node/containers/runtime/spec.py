@@ -13,13 +13,13 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
-from node.base.host.cgroups import MoreLimits
+from node.base.host.cgroups import ExtraLimits
 from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts.idmap import IdMapping, keep_own
+from node.base.host.mounts.idmap import IdMapping, range_mapping
 from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import SpecError
-from node.containers.runtime.limits import FurtherLimits
+from node.containers.runtime.limits import AdditionalLimits
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
@@ -60,7 +60,7 @@ class FileMounts:
     """Single files, all in one directory that is made by the caller; shown read-only, each at its target."""
 
     @property
-    def volume_folders(self) -> list[VolumeMount]:
+    def volume_directories(self) -> list[VolumeMount]:
         return [each for each in self.volumes if not each.is_file]
 
     @property
@@ -110,7 +110,7 @@ class Session:
     """The job's name in the last line of its output when it is stopped, such as `JOB 1001 ON n1`; "": no such line."""
 
     @property
-    def has_errors_apart(self) -> bool:
+    def has_separate_stderr(self) -> bool:
         return self.stderr not in ("", self.stdout)
 
 
@@ -119,7 +119,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 SYSTEMD_HALT = "RTMIN+3"
 """The signal by which systemd stops its units and ends; at TERM it executes itself anew."""
-USUAL_UMASK = 0o022
+DEFAULT_UMASK = 0o022
 """The umask of commands in containers, whatever the agent's own is."""
 USER_RANGE = 65536
 """Width of a container's user namespace: host ids user_base .. user_base + 65535."""
@@ -198,7 +198,7 @@ class ContainerSpec:
     """Its command's input never ends."""
     files: FileMounts = field(default_factory=FileMounts)
     privileges: Privileges = field(default_factory=Privileges)
-    limits: FurtherLimits = field(default_factory=FurtherLimits)
+    limits: AdditionalLimits = field(default_factory=AdditionalLimits)
     host_folders: HostFolders | None = None
     host_files: tuple[HostFile, ...] = ()
     session: Session | None = None
@@ -225,9 +225,9 @@ class ContainerSpec:
     @property
     def ids(self) -> IdMapping:
         """Its ids on the host. A host's user keeps the same ids, and so owns the files that the job writes."""
-        own = self.session
-        users, groups = ((own.uid,), (own.gid, *own.groups)) if own is not None else ((), ())
-        return keep_own(self.user_base, USER_RANGE, users, groups)
+        session = self.session
+        users, groups = ((session.uid,), (session.gid, *session.groups)) if session is not None else ((), ())
+        return range_mapping(self.user_base, USER_RANGE, users, groups)
 
     @property
     def command_ids(self) -> tuple[int, int]:
@@ -239,13 +239,13 @@ class ContainerSpec:
         return self.ids.host_user(user), self.ids.host_group(group)
 
 
-def name_taken(name: str) -> SpecError:
+def name_taken_error(name: str) -> SpecError:
     return SpecError(f"name: {name!r} is not valid. A container with this name already exists on this node.")
 
 
-def unmet(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, ...]:
+def missing_features(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, ...]:
     """Return the features that the spec needs and the runtime lacks, in the order of Feature."""
-    asked: dict[Feature, bool] = {
+    needed: dict[Feature, bool] = {
         "rootfs": spec.rootfs is not None,
         "user_base": spec.user_base != 0,
         "hostname": spec.hostname is not None,
@@ -267,7 +267,7 @@ def unmet(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, .
         "seccomp": spec.privileges.seccomp is not None,
         "masked_paths": bool(spec.privileges.masked_paths),
         "selinux": spec.privileges.selinux_context is not None,
-        "limits": spec.limits.groups != MoreLimits(),
+        "limits": spec.limits.groups != ExtraLimits(),
         "devices": bool(spec.limits.devices) or bool(spec.host_files),
         "rlimits": bool(spec.limits.rlimits),
         "session": spec.session is not None,
@@ -276,21 +276,21 @@ def unmet(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, .
         "reuse": bool(spec.reuse),
         "systemd": spec.systemd,
     }
-    return tuple(feature for feature, wanted in asked.items() if wanted and feature not in features)
+    return tuple(feature for feature, is_needed in needed.items() if is_needed and feature not in features)
 
 
-def reduced(spec: ContainerSpec, features: frozenset[Feature]) -> ContainerSpec:
+def without_unsupported(spec: ContainerSpec, features: frozenset[Feature]) -> ContainerSpec:
     """Return the spec without what `unmet` lists, for callers that choose to run it all the same, and say so.
 
     Files and privileges are never left out: `prepare` refuses them by name.
     """
     changes: dict[str, Any] = {}
-    for feature in unmet(spec, features):
-        changes |= _WITHOUT.get(feature, {})
+    for feature in missing_features(spec, features):
+        changes |= _FALLBACK_VALUES.get(feature, {})
     return replace(spec, **changes) if changes else spec
 
 
-_WITHOUT: Mapping[Feature, Mapping[str, Any]] = {
+_FALLBACK_VALUES: Mapping[Feature, Mapping[str, Any]] = {
     "memory": {"memory_bytes": 0},
     "cpu": {"cpu_milli": 0, "cpu_limit_milli": None},
     "pids": {"pids_max": 0},
@@ -327,7 +327,7 @@ def check(spec: ContainerSpec) -> None:
         "Use 1 to 63 lowercase letters, digits, periods or hyphens, starting with a letter or digit.",
     )
     _require(spec.argv and spec.argv[0], "argv", spec.argv, "A command is required.")
-    _check_words(spec.argv, spec.env)
+    _check_argv_and_env(spec.argv, spec.env)
     if spec.hostname is not None:
         _require(HOSTNAME_PATTERN.fullmatch(spec.hostname), "hostname", spec.hostname, "Use a single DNS label.")
     _require(spec.workdir.startswith("/"), "workdir", spec.workdir, "Use an absolute path.")
@@ -359,17 +359,19 @@ def check(spec: ContainerSpec) -> None:
         _require(all(map(_is_text, paths)), "session", paths, "Paths must not contain NUL characters.")
     if spec.network is not None:
         group = spec.network.group
-        good = not group or (spec.user_base and NAME_PATTERN.fullmatch(group))
-        _require(good, "network group", group, "Use a valid container name. A network group also requires a user_base.")
+        valid = not group or (spec.user_base and NAME_PATTERN.fullmatch(group))
+        _require(
+            valid, "network group", group, "Use a valid container name. A network group also requires a user_base."
+        )
 
 
 @lru_cache(maxsize=16)
-def _check_words(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
+def _check_argv_and_env(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     """A container's spec is made in several steps, and these stay as they are."""
-    whole = "".join((*argv, *map("".join, env)))
-    if not (_is_text(whole) and all(_is_variable(name) for name, _ in env)):
-        _name_wrong_word(argv, env)
-    size = len(whole.encode()) + len(argv) + 2 * len(env)
+    joined = "".join((*argv, *map("".join, env)))
+    if not (_is_text(joined) and all(_is_variable(name) for name, _ in env)):
+        _raise_for_invalid_string(argv, env)
+    size = len(joined.encode()) + len(argv) + 2 * len(env)
     _require(
         size <= ARGV_BYTES_MAX,
         "argv and env",
@@ -384,18 +386,18 @@ def _is_variable(name: str) -> bool:
     return VARIABLE.fullmatch(name) is not None
 
 
-def _name_wrong_word(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
+def _raise_for_invalid_string(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     for key, value in env:
         _require(_is_variable(key) and _is_text(key), "env", key, VARIABLE_EXPECTED)
         _require(_is_text(value), "env", f"{key}={value}", "Use text without NUL characters.")
     _require(all(map(_is_text, argv)), "argv", argv, "Use text without NUL characters.")
 
 
-def _is_text(word: str) -> bool:
+def _is_text(text: str) -> bool:
     """Whether it has no NUL, which ends strings for the kernel, and no half of a surrogate pair."""
-    return "\0" not in word and (word.isascii() or not _SURROGATE.search(word))
+    return "\0" not in text and (text.isascii() or not _SURROGATE.search(text))
 
 
-def _require(holds: object, field: str, value: object, right: str) -> None:
-    if not holds:
-        raise SpecError(f"{field}: {value!r} is not valid. {right}")
+def _require(condition: object, field: str, value: object, expected: str) -> None:
+    if not condition:
+        raise SpecError(f"{field}: {value!r} is not valid. {expected}")

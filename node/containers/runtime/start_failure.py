@@ -12,11 +12,11 @@ KILLED = f"was killed by signal {SIGKILL:d}"
 """The supervisor's words for a container's program that the kernel killed."""
 
 
-def not_started(name: str, ending: Exit) -> StartError:
+def start_error_for(name: str, exit_: Exit) -> StartError:
     """Return the error for a container that ended before its command began. A short node is not the job's fault."""
-    why = ending.error or "it exited before its command ran"
-    if ending.killed_for_others or (KILLED in why and not ending.oom_killed):
+    reason = exit_.error or "it exited before its command ran"
+    if exit_.killed_for_others or (KILLED in reason and not exit_.oom_killed):
         error = StartError(name, "the node ran out of memory during its setup")
-        error.__cause__ = OSError(errno.ENOMEM, why)
+        error.__cause__ = OSError(errno.ENOMEM, reason)
         return error
-    return StartError(name, why)
+    return StartError(name, reason)

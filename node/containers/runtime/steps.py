@@ -17,13 +17,13 @@ import msgspec
 from node.containers.runtime import supervisor
 
 SOURCE = Path(__file__).with_name("srun.c")
-PROGRAM, FURTHER = "srun", "fofoca-slurm"
+PROGRAM, FALLBACK_PROGRAM = "srun", "fofoca-slurm"
 STEPS = "steps"
 """The name of the list, which lies beside a job's script."""
 _HEAD = struct.Struct("<IIII")
 _STEP = struct.Struct("<IIIIiiqqqq64s128s")
-KEPT = 1024
-BYTES_MAX = _HEAD.size + KEPT * _STEP.size
+STEPS_MAX = 1024
+BYTES_MAX = _HEAD.size + STEPS_MAX * _STEP.size
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +50,7 @@ class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
 
 def build(cache: Path) -> Path | None:
     """Return the program; None if no compiler works. Blocks for about a second the first time."""
-    return supervisor.compiled(SOURCE, cache)
+    return supervisor.ensure_compiled(SOURCE, cache)
 
 
 def read(path: Path) -> tuple[Step, ...]:
@@ -62,19 +62,19 @@ def read(path: Path) -> tuple[Step, ...]:
 
 
 def _steps(content: bytes) -> Iterator[Step]:
-    whole = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
-    for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, whole)]):
-        id_, runs, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, nodes = fields
+    complete_bytes = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
+    for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, complete_bytes)]):
+        id_, is_running, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, nodes = fields
         if started_ms <= 0:
             continue
         yield Step(
             id_,
             name.split(b"\0")[0].decode("utf-8", "replace"),
             tasks,
-            tuple(place for place in range(8 * len(nodes)) if nodes[place // 8] >> place % 8 & 1),
+            tuple(index for index in range(8 * len(nodes)) if nodes[index // 8] >> index % 8 & 1),
             code,
             started_ms / 1000,
-            0.0 if runs else ended_ms / 1000,
+            0.0 if is_running else ended_ms / 1000,
             max(0, cpu_ms) / 1000,
             max(0, peak_kb) << 10,
         )

@@ -23,7 +23,7 @@ from pathlib import Path
 import trio
 
 from node.base.host import pidfds
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.process_tree import reap
 from node.base.host.public_programs import is_public
 from node.containers.runtime.directory import ContainerDirectory
@@ -44,7 +44,7 @@ POLL_INTERVAL_S = 0.002
 def build(cache: Path, compilers: Sequence[str] = COMPILERS) -> tuple[str, ...]:
     """The command that runs a supervisor, compiled once for each version of the source. Blocks for about a second the
     first time. Raises UnavailableError."""
-    binary = compiled(SOURCE, cache, compilers)
+    binary = ensure_compiled(SOURCE, cache, compilers)
     if binary is None:
         raise UnavailableError(
             "Cannot run tasks: this host has neither a working C compiler nor Fofoca's prebuilt helper programs. "
@@ -53,17 +53,17 @@ def build(cache: Path, compilers: Sequence[str] = COMPILERS) -> tuple[str, ...]:
     return (str(binary),)
 
 
-def closed_calls(program: Sequence[str]) -> frozenset[str]:
+def denied_calls(program: Sequence[str]) -> frozenset[str]:
     """The system calls that a supervisor closes for all that is native in its container."""
-    done = subprocess.run([*program, "--closed"], capture_output=True, text=True, timeout=10, check=False)
-    return frozenset(done.stdout.split()) if done.returncode == 0 else frozenset()
+    result = subprocess.run([*program, "--closed"], capture_output=True, text=True, timeout=10, check=False)
+    return frozenset(result.stdout.split()) if result.returncode == 0 else frozenset()
 
 
-def compiled(
+def ensure_compiled(
     source: Path,
     cache: Path,
     compilers: Sequence[str] = COMPILERS,
-    ways: Sequence[Sequence[str]] = FLAGS,
+    flag_sets: Sequence[Sequence[str]] = FLAGS,
     works: Callable[[Path], bool] | None = None,
 ) -> Path | None:
     """One of our programs, compiled once for each version of its source; None where no compiler works.
@@ -71,16 +71,16 @@ def compiled(
     A package brings it beside its source. `works`: where it is tried otherwise than by executing it.
     """
     works = works or _works
-    key = hashlib.sha256(_text(source) + platform.machine().encode()).hexdigest()[:16]
+    key = hashlib.sha256(_source_with_includes(source) + platform.machine().encode()).hexdigest()[:16]
     binary = cache / f"{source.stem}-{key}"
     packaged = source.with_name(binary.name)
     if packaged.exists() and works(packaged):
-        return packaged if packaged == binary or is_public(packaged) else _copied(packaged, binary)
-    tries = ((compiler, flags) for compiler in compilers for flags in ways)
+        return packaged if packaged == binary or is_public(packaged) else _copy_to_cache(packaged, binary)
+    tries = ((compiler, flags) for compiler in compilers for flags in flag_sets)
     return binary if works(binary) or any(_compile(source, *each, binary, works) for each in tries) else None
 
 
-def _copied(packaged: Path, binary: Path) -> Path:
+def _copy_to_cache(packaged: Path, binary: Path) -> Path:
     """The users of containers execute it too, and can't pass a folder such as /root."""
     if not binary.exists():
         binary.parent.mkdir(parents=True, exist_ok=True)
@@ -90,7 +90,7 @@ def _copied(packaged: Path, binary: Path) -> Path:
     return binary
 
 
-def _text(source: Path) -> bytes:
+def _source_with_includes(source: Path) -> bytes:
     """With the parts that it includes."""
     text = source.read_bytes()
     return text + b"".join(source.with_name(name.decode()).read_bytes() for name in INCLUDED.findall(text))
@@ -103,8 +103,8 @@ def _compile(source: Path, compiler: str, flags: Sequence[str], binary: Path, wo
     temporary = binary.with_name(f".{binary.name}.{os.getpid()}")
     command = [compiler, *flags, "-o", str(temporary), str(source)]
     try:
-        done = subprocess.run(command, capture_output=True, timeout=COMPILE_TIMEOUT_S, check=False)
-        if done.returncode == 0 and works(temporary):
+        result = subprocess.run(command, capture_output=True, timeout=COMPILE_TIMEOUT_S, check=False)
+        if result.returncode == 0 and works(temporary):
             temporary.replace(binary)
             return True
     except (OSError, subprocess.TimeoutExpired):
@@ -122,7 +122,7 @@ def _works(binary: Path) -> bool:
         return False
 
 
-class Spawned:
+class SpawnedSupervisor:
     """A supervisor that this process has just started."""
 
     def __init__(self, pid: int, status: int) -> None:
@@ -137,10 +137,10 @@ class Spawned:
         finally:
             self.close()
 
-    async def wait_over(self) -> None:
+    async def wait_exited(self) -> None:
         await wait_child(self.pid)
 
-    def is_over(self) -> bool:
+    def try_reap(self) -> bool:
         return reap(self.pid)
 
     def close(self) -> None:
@@ -149,28 +149,28 @@ class Spawned:
             self._status = -1
 
 
-def spawn(words: Sequence[str], directory: ContainerDirectory, env: Mapping[str, str]) -> Spawned:
+def spawn(command: Sequence[str], directory: ContainerDirectory, env: Mapping[str, str]) -> SpawnedSupervisor:
     """Starts a container's supervisor. Raises BlockingIOError if it has one, OSError if none can be started."""
-    with held(directory.lock()) as lock:
-        return spawn_with(words, env, lock)
+    with closing_fd(directory.lock()) as lock:
+        return spawn_with(command, env, lock)
 
 
-def spawn_with(words: Sequence[str], env: Mapping[str, str], lock: int, reads: int = -1) -> Spawned:
+def spawn_with(command: Sequence[str], env: Mapping[str, str], lock: int, stdin: int = -1) -> SpawnedSupervisor:
     """Starts a supervisor, which begins a session of its own, with all signals blocked until it listens, and with
     no descriptor of ours but its lock, its status and what it `reads`. Raises OSError."""
     status, status_end = os.pipe2(os.O_CLOEXEC)
     opened = [status_end]
     try:
-        given = {STATUS_FD: status_end, LOCK_FD: lock, **({0: reads} if reads >= 0 else {})}
+        inherited = {STATUS_FD: status_end, LOCK_FD: lock, **({0: stdin} if stdin >= 0 else {})}
         pid = os.posix_spawn(
-            words[0],
-            list(words),
+            command[0],
+            list(command),
             env,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
                 (os.POSIX_SPAWN_OPEN, 1, "/dev/null", os.O_WRONLY, 0),
                 (os.POSIX_SPAWN_OPEN, 2, "/dev/null", os.O_WRONLY, 0),
-                *((os.POSIX_SPAWN_DUP2, _high(opened, ours), number) for number, ours in given.items()),
+                *((os.POSIX_SPAWN_DUP2, _dup_high(opened, ours), number) for number, ours in inherited.items()),
             ],
             setsigmask=ALL_SIGNALS,
             setsigdef=[signal.SIGPIPE],
@@ -181,10 +181,10 @@ def spawn_with(words: Sequence[str], env: Mapping[str, str], lock: int, reads: i
     finally:
         for descriptor in opened:
             os.close(descriptor)
-    return Spawned(pid, status)
+    return SpawnedSupervisor(pid, status)
 
 
-def _high(opened: list[int], descriptor: int) -> int:
+def _dup_high(opened: list[int], descriptor: int) -> int:
     """A copy beyond the numbers that the spawn assigns, so that no assignment overwrites a source."""
     copy = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, HIGH_FD)
     opened.append(copy)
@@ -209,13 +209,13 @@ async def wait_gone(directory: ContainerDirectory) -> None:
         if pidfd is None:
             await trio.sleep(POLL_INTERVAL_S)  # it has its lock and will write its pid in a moment
             continue
-        with held(pidfd):
+        with closing_fd(pidfd):
             await trio.lowlevel.wait_readable(pidfd)
 
 
 async def wait_child(pid: int) -> None:
     """Returns when a supervisor that this process started, and has not reaped, has ended: its pid is still its own."""
-    with held(pidfds.open_pidfd(pid)) as pidfd:
+    with closing_fd(pidfds.open_pidfd(pid)) as pidfd:
         await trio.lowlevel.wait_readable(pidfd)
 
 
@@ -252,7 +252,7 @@ def holds_lock(directory: ContainerDirectory, pid: int) -> bool:
     """Whether this process is the container's supervisor. Its number is another process's where somebody looks from
     another process namespace, and that one must get no signal."""
     try:
-        held, wanted = os.stat(f"/proc/{pid}/fd/{LOCK_FD}"), os.stat(f"{directory.path}/spec")
+        actual, expected = os.stat(f"/proc/{pid}/fd/{LOCK_FD}"), os.stat(f"{directory.path}/spec")
     except OSError:
         return False
-    return os.path.samestat(held, wanted)
+    return os.path.samestat(actual, expected)

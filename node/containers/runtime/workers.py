@@ -11,7 +11,7 @@ from node.containers.runtime.protocol import Exit
 from node.containers.runtime.range_directory import RangeDirectory
 from node.containers.runtime.spec import ContainerSpec
 
-Orders = list[tuple[str, object]]
+Directives = list[tuple[str, object]]
 
 
 class Workers(ABC):
@@ -43,17 +43,17 @@ class Workers(ABC):
         """Return what its workers run, by the names that range_directory.py gives."""
 
     @abstractmethod
-    async def enter(self, spec: ContainerSpec) -> Orders:
+    async def enter(self, spec: ContainerSpec) -> Directives:
         """Wait for a place; return the worker's orders. `leave` or `hand_over` follows. ContainerError, OSError."""
 
-    def worked(self, name: str, ran_s: float, next_look_s: float) -> None:  # noqa: B027
+    def record_run(self, name: str, ran_s: float, next_poll_s: float) -> None:  # noqa: B027
         """A worker has ended tasks that took so long; more of it is told after `next_look_s`."""
 
-    def leave(self, name: str, *, tidy: bool) -> None:  # noqa: B027
+    def leave(self, name: str, *, clean: bool) -> None:  # noqa: B027
         """A worker has ended; one that was killed has not left its place tidy."""
 
     def hand_over(self, name: str, container: str) -> None:  # noqa: B027
         """A worker's place is that of a container from now on."""
 
-    def explain(self, spec: ContainerSpec, ending: Exit) -> Exit:
-        return ending
+    def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
+        return exit_

@@ -21,12 +21,12 @@ from scheduler.model.spec.part import require
 from scheduler.placement.fit import first_unmet
 
 KIND = "volumes"
-ROOMS_MAX = 1_000
-OWNERS_SHARE = 2
+QUOTAS_MAX = 1_000
+PER_OWNER_DIVISOR = 2
 """One user's volumes take half of a room at most."""
 
 
-class VolumeRoom(Setting, frozen=True, tag=KIND):
+class VolumeQuota(Setting, frozen=True, tag=KIND):
     """How much the own volumes of these users and accounts (none: of everybody) may take together, on each node that
     meets the constraints."""
 
@@ -35,7 +35,7 @@ class VolumeRoom(Setting, frozen=True, tag=KIND):
     users: tuple[str, ...] = ()
     accounts: tuple[str, ...] = ()
 
-    def is_for(self, owner: str, settings: Mapping[str, AnySetting]) -> bool:
+    def applies_to(self, owner: str, settings: Mapping[str, AnySetting]) -> bool:
         """Whether a user is named, or is one of an account that is; `settings`: the scheduler's."""
         if owner in self.users or not (self.users or self.accounts):
             return True
@@ -44,57 +44,57 @@ class VolumeRoom(Setting, frozen=True, tag=KIND):
         return by_default or any(isinstance(each, Account) and owner in each.users for each in accounts)
 
 
-class RoomEntry(msgspec.Struct, frozen=True, array_like=True):
+class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
     """Without a room it was removed. Of two, the greater version counts."""
 
     name: str
-    room: VolumeRoom | None
+    quota: VolumeQuota | None
     version: int = 0
 
 
-class Rooms(SharedMap[RoomEntry]):
+class VolumeQuotas(SharedMap[QuotaEntry]):
     """All that this node has heard of."""
 
     def __init__(self, path: Path) -> None:
-        decode = msgspec.msgpack.Decoder(list[RoomEntry]).decode
-        super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.room)))
+        decode = msgspec.msgpack.Decoder(list[QuotaEntry]).decode
+        super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.quota)))
 
-    def settings(self) -> dict[str, VolumeRoom]:
+    def settings(self) -> dict[str, VolumeQuota]:
         """Return those that are set, by KIND/NAME."""
-        return {f"{KIND}/{name}": each.room for name, each in sorted(self._entries.items()) if each.room is not None}
+        return {f"{KIND}/{name}": each.quota for name, each in sorted(self._entries.items()) if each.quota is not None}
 
-    def on(self, labels: Mapping[str, str]) -> list[VolumeRoom]:
+    def for_node(self, labels: Mapping[str, str]) -> list[VolumeQuota]:
         """Return those of a node with these labels."""
         return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
 
-    def check(self, name: str, room: VolumeRoom) -> None:
+    def check(self, name: str, quota: VolumeQuota) -> None:
         """Raise InvalidSpec for what makes no sense, Busy for one too many."""
         require(
-            1 << 20 <= room.size_bytes_max <= BYTES_MAX,
+            1 << 20 <= quota.size_bytes_max <= BYTES_MAX,
             "size_bytes_max",
-            room.size_bytes_max,
+            quota.size_bytes_max,
             "Use a size between 1M and 1P.",
         )
         check_setting(
-            f"partition/{name}", Partition(constraints=room.constraints, users=room.users, accounts=room.accounts)
+            f"partition/{name}", Partition(constraints=quota.constraints, users=quota.users, accounts=quota.accounts)
         )
-        if name not in self._entries and len(self._entries) >= ROOMS_MAX:
-            raise Busy(f"The limit of {ROOMS_MAX:,} names for {KIND}/NAME has been reached. Reuse an existing name.")
+        if name not in self._entries and len(self._entries) >= QUOTAS_MAX:
+            raise Busy(f"The limit of {QUOTAS_MAX:,} names for {KIND}/NAME has been reached. Reuse an existing name.")
 
 
-def why_full(
-    rooms: Iterable[VolumeRoom], owner: str, taken: Mapping[str, int], settings: Mapping[str, AnySetting]
+def quota_refusal(
+    quotas: Iterable[VolumeQuota], owner: str, usage: Mapping[str, int], settings: Mapping[str, AnySetting]
 ) -> str:
     """Say why a user gets no further volume on a node with these rooms; "" if one of them has space. `taken`: by each
     user's volumes there."""
-    why = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
-    for room in (each for each in rooms if each.is_for(owner, settings)):
-        own, most = taken.get(owner, 0), room.size_bytes_max
-        together = sum(size for user, size in taken.items() if room.is_for(user, settings))
-        if own >= most // OWNERS_SHARE:
-            why = f"the volumes of {owner} there use {own >> 20} of {most // OWNERS_SHARE >> 20} MiB"
-        elif together >= most:
-            why = f"the volumes of all users there use {together >> 20} of {most >> 20} MiB"
+    reason = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
+    for quota in (each for each in quotas if each.applies_to(owner, settings)):
+        owner_bytes, limit = usage.get(owner, 0), quota.size_bytes_max
+        total_bytes = sum(size for user, size in usage.items() if quota.applies_to(user, settings))
+        if owner_bytes >= limit // PER_OWNER_DIVISOR:
+            reason = f"the volumes of {owner} there use {owner_bytes >> 20} of {limit // PER_OWNER_DIVISOR >> 20} MiB"
+        elif total_bytes >= limit:
+            reason = f"the volumes of all users there use {total_bytes >> 20} of {limit >> 20} MiB"
         else:
             return ""
-    return why
+    return reason

@@ -15,13 +15,13 @@ import msgspec
 from node.base.errors import Busy
 from node.peers.shared_map import SharedMap
 
-VOLUMES_MAX, OWNERS_MAX = 50_000, 200
+VOLUMES_MAX, VOLUMES_PER_OWNER_MAX = 50_000, 200
 """The most volumes in a cluster, and of one owner. Deleted volumes do not count."""
 TOMBSTONES_MAX = 10_000
 """How many deletions are remembered. A node that was offline for longer can bring a deleted volume's entry back."""
 
 
-class OwnVolume(msgspec.Struct, frozen=True, array_like=True):
+class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     """A volume of one user. `node`: where it lies; "" for one that was removed. Of two, the greater version counts.
 
     `was`: its former name, of one that was set aside because that name came to mean another volume, or none.
@@ -33,7 +33,7 @@ class OwnVolume(msgspec.Struct, frozen=True, array_like=True):
     name: str
     node: str
     version: int
-    was: str = ""
+    former_name: str = ""
     created: bool = False
 
     @property
@@ -41,16 +41,16 @@ class OwnVolume(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.owner}/{self.name}"
 
 
-decode = msgspec.msgpack.Decoder(list[OwnVolume]).decode
+decode = msgspec.msgpack.Decoder(list[UserVolume]).decode
 
 
-class VolumeBook(SharedMap[OwnVolume]):
+class VolumeRegistry(SharedMap[UserVolume]):
     """All own volumes that this node has heard of."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, decode, lambda each: each.key, lambda each: (each.version, (each.node, each.created)))
 
-    def merge(self, entries: Iterable[OwnVolume]) -> list[OwnVolume]:
+    def merge(self, entries: Iterable[UserVolume]) -> list[UserVolume]:
         """Store and return the entries that are newer than the known ones, then drop the oldest excess tombstones."""
         newer = super().merge(entries)
         if newer and len(self._entries) > TOMBSTONES_MAX:
@@ -59,53 +59,55 @@ class VolumeBook(SharedMap[OwnVolume]):
                 del self._entries[key]
         return newer
 
-    def get(self, owner: str, name: str) -> OwnVolume | None:
+    def get(self, owner: str, name: str) -> UserVolume | None:
         """Return a volume's entry, or None if the volume is unknown or deleted."""
-        known = self._entries.get(f"{owner}/{name}")
-        return known if known is not None and known.node else None
+        entry = self._entries.get(f"{owner}/{name}")
+        return entry if entry is not None and entry.node else None
 
-    def of(self, owner: str) -> list[OwnVolume]:
+    def of(self, owner: str) -> list[UserVolume]:
         """Return a user's volumes, by name; "": everybody's."""
-        there = (each for each in self._entries.values() if each.node and owner in ("", each.owner))
-        return sorted(there, key=lambda each: (each.owner, each.name))
+        existing = (each for each in self._entries.values() if each.node and owner in ("", each.owner))
+        return sorted(existing, key=lambda each: (each.owner, each.name))
 
     def node_of(self, owner: str, name: str) -> str:
         """Return where a volume lies; "" for one that is not there."""
-        known = self._entries.get(f"{owner}/{name}")
-        return known.node if known is not None else ""
+        entry = self._entries.get(f"{owner}/{name}")
+        return entry.node if entry is not None else ""
 
-    def next(self, owner: str, name: str, node: str, unix_s: float) -> OwnVolume:
+    def next_entry(self, owner: str, name: str, node: str, unix_s: float) -> UserVolume:
         """Return the entry that takes the present one's place; Busy where there are too many."""
         if node and not self.node_of(owner, name):
             self.check_limits(owner, 1)
-        return self._after(owner, name, node, unix_s)
+        return self._new_version(owner, name, node, unix_s)
 
     def check_limits(self, owner: str, count: int) -> None:
         """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
         owners = [each.owner for each in self._entries.values() if each.node]
         advice = "remove some with `fofoca volume rm`"
-        if (own := owners.count(owner)) + count > OWNERS_MAX:
-            raise Busy(f"{owner} has {own} volumes, and the limit is {OWNERS_MAX}; {advice}")
+        if (own := owners.count(owner)) + count > VOLUMES_PER_OWNER_MAX:
+            raise Busy(f"{owner} has {own} volumes, and the limit is {VOLUMES_PER_OWNER_MAX}; {advice}")
         if len(owners) + count > VOLUMES_MAX:
             raise Busy(f"the cluster has {len(owners):,} volumes, and the limit is {VOLUMES_MAX:,}; {advice}")
 
     def is_superseded(self, owner: str, name: str, node: str) -> bool:
         """Whether files of this name on a node are not the volume: that lies elsewhere, or was deleted."""
-        known = self._entries.get(f"{owner}/{name}")
-        return known is not None and known.node != node
+        entry = self._entries.get(f"{owner}/{name}")
+        return entry is not None and entry.node != node
 
-    def aside(self, owner: str, name: str, node: str, folders: Container[str], unix_s: float) -> OwnVolume:
+    def renamed_entry(self, owner: str, name: str, node: str, directories: Container[str], unix_s: float) -> UserVolume:
         """Return the entry by which superseded files become a volume of their own. `folders`: the owner's on that node.
 
         No bound keeps it back, for the files are there. One that a crash left without its folder is taken again.
         """
         for number in count(1):
             new = f"{name}-on-{node}{f'-{number}' if number > 1 else ''}"
-            known = self._entries.get(f"{owner}/{new}")
-            if new not in folders and (known is None or not known.node or (known.node, known.was) == (node, name)):
+            entry = self._entries.get(f"{owner}/{new}")
+            if new not in directories and (
+                entry is None or not entry.node or (entry.node, entry.former_name) == (node, name)
+            ):
                 break
-        return self._after(owner, new, node, unix_s, was=name)
+        return self._new_version(owner, new, node, unix_s, former_name=name)
 
-    def _after(self, owner: str, name: str, node: str, unix_s: float, was: str = "") -> OwnVolume:
+    def _new_version(self, owner: str, name: str, node: str, unix_s: float, former_name: str = "") -> UserVolume:
         before = self._entries.get(f"{owner}/{name}")
-        return OwnVolume(owner, name, node, max(before.version + 1 if before else 0, int(unix_s * 1000)), was)
+        return UserVolume(owner, name, node, max(before.version + 1 if before else 0, int(unix_s * 1000)), former_name)

@@ -27,94 +27,99 @@ import trio
 from msgspec.structs import replace
 
 from node.base import logs
-from node.base.aligned_sleep import rest
-from node.base.errors import Busy, InvalidValue, NotNow, PeerError, PeerUnreachable, VolumeUnavailable
-from node.base.host.durable_file import held
-from node.base.host.mounts.directory_quota import make_bounded, rename_in_place
+from node.base.aligned_sleep import aligned_sleep
+from node.base.errors import Busy, Conflict, InvalidValue, PeerError, PeerUnreachable, VolumeUnavailable
+from node.base.host.durable_file import closing_fd
+from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME
-from node.containers.volumes.quotas import OWNERS_SHARE, RoomEntry, Rooms, VolumeRoom, why_full
-from node.containers.volumes.registry import OwnVolume, VolumeBook, decode
-from node.peers.rpc import Peers, of_all
+from node.containers.volumes.quotas import PER_OWNER_DIVISOR, QuotaEntry, VolumeQuota, VolumeQuotas, quota_refusal
+from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
+from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange, encode
 from scheduler.model.events import VolumesMoved
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
-from scheduler.model.spec.files import OWN, VOLUME_UNAVAILABLE, Volume
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, VOLUME_UNAVAILABLE, Volume
 from scheduler.scheduler import Scheduler
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import NODE
 from scheduler.sites.rendezvous import rendezvous_choice
 
-TELL, CLAIM, ROOM, ROOMS = "volumes.tell", "volumes.claim", "volumes.room", "volumes.rooms"
+SYNC_METHOD, CLAIM_METHOD, CHECK_QUOTA_METHOD, SYNC_QUOTAS_METHOD = (
+    "volumes.tell",
+    "volumes.claim",
+    "volumes.room",
+    "volumes.rooms",
+)
 TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
 log = logs.get("volumes")
 
 
-class OwnVolumes:
+class UserVolumes:
     """The own volumes of a cluster's users, as one node knows them. `folder`: where those lie that are here;
     `bytes_max`: how much room this node's own configuration gives them; `notify` records events."""
 
     def __init__(
-        self, book: VolumeBook, rooms: Rooms, folder: Path, bytes_max: int, peers: Peers,
+        self, registry: VolumeRegistry, quotas: VolumeQuotas, directory: Path, bytes_max: int, peers: Peers,
         alive: Callable[[], Iterable[str]], notify: Callable[[list[Notice]], object],
     ) -> None:  # fmt: skip
-        self.book, self.rooms = book, rooms
+        self.registry, self.quotas = registry, quotas
         self._machine: Scheduler | None = None
         self._notify = notify
-        self._rest = trio.CancelScope()
+        self._sleep_scope = trio.CancelScope()
         self._moved: Callable[[VolumesMoved], None] = lambda event: None
         self.sizes: Mapping[str, int] = {}
         """How large each volume here was when it was last looked at, by OWNER/NAME."""
-        self._folder = folder
-        self._configured = [VolumeRoom(size_bytes_max=bytes_max)] if bytes_max else []
-        self._bounded: dict[str, int] = {}
+        self._directory = directory
+        self._configured = [VolumeQuota(size_bytes_max=bytes_max)] if bytes_max else []
+        self._applied_limits: dict[str, int] = {}
         """To how much the file system has been asked to bound each user's volumes here."""
-        self._missing: set[OwnVolume] = set()
+        self._missing: set[UserVolume] = set()
         """The missing volumes of this node for which an event was recorded."""
         self._is_refreshed = False
         """Whether the book was compared with another node's since the agent started."""
         self._peers, self._alive = peers, alive
-        self._others = MapExchange(book, TELL, peers, alive, self._took)
-        self._others_rooms = MapExchange(rooms, ROOMS, peers, alive)
-        peers.register(CLAIM, self._on_claim)
-        peers.register(ROOM, self._on_room)
+        self._registry_exchange = MapExchange(registry, SYNC_METHOD, peers, alive, self._on_merged)
+        self._quota_exchange = MapExchange(quotas, SYNC_QUOTAS_METHOD, peers, alive)
+        peers.register(CLAIM_METHOD, self._on_claim)
+        peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
     # --- jobs that name one
 
     @staticmethod
-    def named(machine: Scheduler, spec: JobSpec) -> JobSpec:
+    def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
         """Return a spec whose own volumes are named as such: those that no operator made. InvalidValue."""
         offered = set(chain.from_iterable(_offers(machine).values()))
-        if OWN not in offered or all(each.name in offered for each in spec.files.volumes):
+        if PERSONAL_VOLUMES_ROOT not in offered or all(each.name in offered for each in spec.files.volumes):
             return spec
         project = project_of(spec)
-        volumes = tuple(each if each.name in offered else _as_own(each, project) for each in spec.files.volumes)
+        volumes = tuple(each if each.name in offered else _as_user_volume(each, project) for each in spec.files.volumes)
         return replace(spec, files=replace(spec.files, volumes=volumes))
 
-    async def place(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
+    async def path(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
         """Choose a node for each new volume of a spec that `named` returned. Nothing is created.
 
         `planned` holds the choices for earlier jobs of the same request. The result is empty while no node could run
         the job. Raises InvalidValue, InvalidSpec, NotNow or Busy if the volumes cannot be created.
         """
-        names = spec.files.own_volumes
+        names = spec.files.personal_volumes
         if not names or not _providers(machine):
             return {}
         if "" in names:
             raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
-        if not self._is_refreshed and not all(self.book.node_of(owner, name) for name in names):
+        if not self._is_refreshed and not all(self.registry.node_of(owner, name) for name in names):
             await self._refresh()
-        nodes = {name: self.book.node_of(owner, name) or planned.get(name, "") for name in names}
+        nodes = {name: self.registry.node_of(owner, name) or planned.get(name, "") for name in names}
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue("files.volumes", where, "All of a job's volumes must be on the same node.")
         new = [name for name, node in nodes.items() if not node]
         if not new:
             return {}
-        self.book.check_limits(owner, len(planned) + len(new))
+        self.registry.check_limits(owner, len(planned) + len(new))
         node = known[0] if known else await self._choose(machine, owner, spec)
         return dict.fromkeys(new, node) if node else {}
 
@@ -127,48 +132,48 @@ class OwnVolumes:
         for name, node in planned.items():
             instead[node] = await self._claim(owner, name, instead.get(node, node))
 
-    async def use(self, owner: str, spec: JobSpec) -> None:
+    async def prepare(self, owner: str, spec: JobSpec) -> None:
         """Prepare a task's volumes on this node, and register those that are new.
 
         The task never gets an empty directory in place of existing data. Raises VolumeUnavailable if a volume is
         missing or cannot be created here, and NotNow if it is on another node.
         """
-        me, names = self._peers.name, spec.files.own_volumes
-        if not all(self.book.get(owner, name) and self.has_directory(owner, name) for name in names):
+        me, names = self._peers.name, spec.files.personal_volumes
+        if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
             with _as_unavailable():
                 await self._refresh_unless_missing(owner, names)
         for name in names:
-            if not self.book.node_of(owner, name):
+            if not self.registry.node_of(owner, name):
                 with _as_unavailable():
-                    self._check_room(owner)
-            node = self.book.node_of(owner, name) or await self._claim(owner, name, me)
+                    self._check_quota(owner)
+            node = self.registry.node_of(owner, name) or await self._claim(owner, name, me)
             if node != me:
-                raise NotNow(f"its volume {name} is now on {node}")
-            if (entry := self.book.get(owner, name)) is not None and self._report_if_missing(entry):
+                raise Conflict(f"its volume {name} is now on {node}")
+            if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
         settings = self._settings()
-        rooms = [each.size_bytes_max for each in self._rooms_here() if each.is_for(owner, settings)]
-        if names and rooms and self._bounded.get(owner) != (most := max(rooms) // OWNERS_SHARE):
-            if not await trio.to_thread.run_sync(make_bounded, self._folder / owner, most):
+        quotas = [each.size_bytes_max for each in self._local_quotas() if each.applies_to(owner, settings)]
+        if names and quotas and self._applied_limits.get(owner) != (limit := max(quotas) // PER_OWNER_DIVISOR):
+            if not await trio.to_thread.run_sync(create_with_quota, self._directory / owner, limit):
                 log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
-            self._bounded[owner] = most
+            self._applied_limits[owner] = limit
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
-        await self._mark_created(self.book.get(owner, name) for name in spec.files.own_volumes)
+        await self._mark_created(self.registry.get(owner, name) for name in spec.files.personal_volumes)
 
-    async def _mark_created(self, entries: Iterable[OwnVolume | None]) -> None:
+    async def _mark_created(self, entries: Iterable[UserVolume | None]) -> None:
         new = [each for each in entries if each is not None and each.node == self._peers.name and not each.created]
         if not new:
             return
-        stored = await trio.to_thread.run_sync(_flush_existing, self._folder, new)
+        stored = await trio.to_thread.run_sync(_flush_existing, self._directory, new)
         if marked := [replace(each, created=True) for each in stored]:
-            await self._others.take(marked)
-            await self._others.tell_all(*marked)
+            await self._registry_exchange.apply(marked)
+            await self._registry_exchange.broadcast(*marked)
 
     async def _refresh_unless_missing(self, owner: str, names: Sequence[str]) -> None:
         """Refresh the book, but not on each retry of a task that waits for a missing volume."""
-        if not any(self.book.get(owner, name) in self._missing for name in names):
+        if not any(self.registry.get(owner, name) in self._missing for name in names):
             await self._refresh()
 
     async def _refresh(self) -> None:
@@ -180,184 +185,186 @@ class OwnVolumes:
 
         async def fetch(node: str) -> bool:
             try:
-                await self._others.take(decode(await self._peers.call(node, TELL, encode(()), TIMEOUT_S)))
+                await self._registry_exchange.apply(
+                    decode(await self._peers.call(node, SYNC_METHOD, encode(()), TIMEOUT_S))
+                )
             except (PeerError, Busy) as error:  # Releases without volumes refuse the call.
                 log.info("cannot fetch a node's list of volumes", node=node, why=str(error))
                 unreachable.extend([node] if isinstance(error, PeerUnreachable | Busy) else [])
                 return False
             return True
 
-        if any((await of_all(self._alive(), fetch)).values()):
+        if any((await call_all(self._alive(), fetch)).values()):
             self._is_refreshed = True
-        elif unreachable and not self.book.entries():
-            raise NotNow(f"cannot check whether the volume exists: {unreachable[0]} does not respond; try again")
+        elif unreachable and not self.registry.entries():
+            raise Conflict(f"cannot check whether the volume exists: {unreachable[0]} does not respond; try again")
 
     async def _choose(self, machine: Scheduler, owner: str, spec: JobSpec) -> str:
         """Return a node with room for a new volume that could run the job, best one that could do so now.
 
         "" while no node could: the volume begins where the job does one day.
         """
-        why = ""
-        now = machine.forecast(owner, spec, trio.current_time()).places
-        for node in dict.fromkeys((*now, *machine.could_take(owner, spec, trio.current_time()))):
+        reason = ""
+        immediate = machine.forecast(owner, spec, trio.current_time()).places
+        for node in dict.fromkeys((*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))):
             try:
-                await self._peers.call(node, ROOM, owner.encode(), TIMEOUT_S)
+                await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
             except PeerError as error:
-                why = str(error)
+                reason = str(error)
             else:
                 return node
-        if why:
-            raise NotNow(f"No node has quota left for a new volume of user {owner}: {why}")
+        if reason:
+            raise Conflict(f"No node has quota left for a new volume of user {owner}: {reason}")
         return ""
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
         """Have a new volume lie on a node, unless it lies on another one by now; return which it is."""
-        wanted = self.book.next(owner, name, node, time.time())
+        proposed = self.registry.next_entry(owner, name, node, time.time())
         providers = _providers(self._machine) if self._machine is not None else []
-        for keeper in (rendezvous_choice(wanted.key, providers or [self._peers.name]), self._peers.name):
+        for arbiter in (rendezvous_choice(proposed.key, providers or [self._peers.name]), self._peers.name):
             try:
-                answer = await self._peers.call(keeper, CLAIM, encode((wanted,)), TIMEOUT_S)
-                await self._others.take(decode(answer))
+                response = await self._peers.call(arbiter, CLAIM_METHOD, encode((proposed,)), TIMEOUT_S)
+                await self._registry_exchange.apply(decode(response))
                 break
             except PeerError as error:
-                log.info("assigning a volume without its arbiter node", keeper=keeper, why=str(error))
-        return self.book.node_of(owner, name) or node
+                log.info("assigning a volume without its arbiter node", keeper=arbiter, why=str(error))
+        return self.registry.node_of(owner, name) or node
 
     # --- what nodes tell each other
 
-    async def tell(self, node: str) -> None:
+    async def sync_with(self, node: str) -> None:
         """Exchange all with a node that appeared."""
-        await self._others.tell(node)
-        if self.rooms.entries():
-            await self._others_rooms.tell(node)
+        await self._registry_exchange.sync_with(node)
+        if self.quotas.entries():
+            await self._quota_exchange.sync_with(node)
 
-    async def set_room(self, name: str, room: VolumeRoom | None) -> None:
+    async def set_quota(self, name: str, quota: VolumeQuota | None) -> None:
         """Take an operator's word, and tell all; InvalidSpec, Busy, OSError."""
-        if room is not None:
-            self.rooms.check(name, room)
-        await self._others_rooms.tell_all(await self.rooms.give(RoomEntry(name, room)))
+        if quota is not None:
+            self.quotas.check(name, quota)
+        await self._quota_exchange.broadcast(await self.quotas.put(QuotaEntry(name, quota)))
 
     async def _on_claim(self, sender: str, payload: bytes) -> bytes:
-        (wanted,) = decode(payload)
-        if not self.book.node_of(wanted.owner, wanted.name):
-            await self.change(wanted)
-        return encode(each for each in self.book.entries() if each.key == wanted.key)
+        (proposed,) = decode(payload)
+        if not self.registry.node_of(proposed.owner, proposed.name):
+            await self.change(proposed)
+        return encode(each for each in self.registry.entries() if each.key == proposed.key)
 
-    async def change(self, entry: OwnVolume) -> None:
+    async def change(self, entry: UserVolume) -> None:
         """Take an entry, and tell all."""
-        await self._others.take((entry,))
-        await self._others.tell_all(entry)
+        await self._registry_exchange.apply((entry,))
+        await self._registry_exchange.broadcast(entry)
 
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
         """Tell the machine where all volumes lie, from now on."""
         self._machine, self._moved = machine, moved
-        moved(VolumesMoved({each.key: each.node for each in self.book.entries()}))
+        moved(VolumesMoved({each.key: each.node for each in self.registry.entries()}))
 
-    async def _took(self, former: OwnVolume | None, entry: OwnVolume) -> None:
+    async def _on_merged(self, former: UserVolume | None, entry: UserVolume) -> None:
         self._moved(VolumesMoved({entry.key: entry.node}))
         if former is not None and former.node == self._peers.name != entry.node:
-            self._rest.cancel()
+            self._sleep_scope.cancel()
         self._report_if_missing(entry)
 
     # --- those that lie here
 
     def are_offered(self) -> bool:
         """Whether this node has room for some users' volumes, or still has volumes."""
-        return bool(self.sizes or self._missing or self._rooms_here())
+        return bool(self.sizes or self._missing or self._local_quotas())
 
-    def is_missing(self, entry: OwnVolume) -> bool:
+    def is_missing(self, entry: UserVolume) -> bool:
         """Return whether a volume was created on this node and its directory is absent now."""
         return entry.created and entry.node == self._peers.name and not self.has_directory(entry.owner, entry.name)
 
     def has_directory(self, owner: str, name: str) -> bool:
         """Return whether the volume's directory exists on this node."""
-        return os.path.isdir(self._folder / owner / name)
+        return os.path.isdir(self._directory / owner / name)
 
-    def _report_if_missing(self, entry: OwnVolume) -> bool:
+    def _report_if_missing(self, entry: UserVolume) -> bool:
         """Return whether a volume is missing, and record an event the first time that it is."""
-        if self.book.get(entry.owner, entry.name) != entry or not self.is_missing(entry):
+        if self.registry.get(entry.owner, entry.name) != entry or not self.is_missing(entry):
             self._missing.discard(entry)
             return False
         if entry not in self._missing:
             self._missing.add(entry)
-            log.error("a volume is missing", directory=str(self._folder / entry.key))
+            log.error("a volume is missing", directory=str(self._directory / entry.key))
             text = f"volume {_describe_missing(entry)}"
             self._notify([Notice(NoticeKind.VOLUME_MISSING, text, node=entry.node, owner=entry.owner)])
         return True
 
-    def _rooms_here(self) -> list[VolumeRoom]:
+    def _local_quotas(self) -> list[VolumeQuota]:
         me = self._machine.node_status(self._peers.name) if self._machine is not None else None
-        if me is None or me.report is None or not self.rooms.entries():
+        if me is None or me.report is None or not self.quotas.entries():
             return self._configured
-        return self._configured + self.rooms.on({NODE: me.name, **dict(me.report.labels)})
+        return self._configured + self.quotas.for_node({NODE: me.name, **dict(me.report.labels)})
 
     def _settings(self) -> dict[str, AnySetting]:
         return dict(self._machine.settings()) if self._machine is not None else {}
 
     async def remove(self, owner: str, name: str) -> None:
         """Delete a volume that lies here and that nothing uses, with all that is in it; OSError."""
-        place, going = self._folder / owner / name, self._folder / owner / f".removed-{time.monotonic_ns()}"
-        if place.exists():
-            rename_in_place(place, going.name)
+        path, trash = self._directory / owner / name, self._directory / owner / f".removed-{time.monotonic_ns()}"
+        if path.exists():
+            rename_in_place(path, trash.name)
         await self.forget(owner, name)
-        if going.exists():
-            await trio.to_thread.run_sync(shutil.rmtree, going)
+        if trash.exists():
+            await trio.to_thread.run_sync(shutil.rmtree, trash)
 
     async def forget(self, owner: str, name: str) -> None:
         """Have nobody look for a volume any more."""
-        await self.change(self.book.next(owner, name, "", time.time()))
+        await self.change(self.registry.next_entry(owner, name, "", time.time()))
 
-    async def _on_room(self, sender: str, payload: bytes) -> bytes:
-        self._check_room(payload.decode())
+    async def _on_check_quota(self, sender: str, payload: bytes) -> bytes:
+        self._check_quota(payload.decode())
         return b""
 
-    def _check_room(self, owner: str) -> None:
+    def _check_quota(self, owner: str) -> None:
         """Raise NotNow where a user, or all together, have as much here as they may."""
-        taken: Counter[str] = Counter()
+        usage: Counter[str] = Counter()
         for key, size in self.sizes.items():
-            taken[key.partition("/")[0]] += size
-        if why := why_full(self._rooms_here(), owner, taken, self._settings()):
-            raise NotNow(why)
+            usage[key.partition("/")[0]] += size
+        if reason := quota_refusal(self._local_quotas(), owner, usage, self._settings()):
+            raise Conflict(reason)
 
     async def run(self) -> None:
         """Set aside what is superseded and measure the rest, now and then and when one is taken from this node."""
         while True:
-            self._rest = trio.CancelScope()
-            places = await trio.to_thread.run_sync(_places, self._folder, abandon_on_cancel=True)
-            for place in places:
+            self._sleep_scope = trio.CancelScope()
+            places = await trio.to_thread.run_sync(_volume_paths, self._directory, abandon_on_cancel=True)
+            for path in places:
                 try:
-                    await self._set_aside_if_superseded(place)
+                    await self._rename_if_superseded(path)
                 except OSError as error:
-                    log.warning("cannot rename a superseded volume", folder=str(place), why=str(error))
+                    log.warning("cannot rename a superseded volume", folder=str(path), why=str(error))
             await self._reconcile({f"{each.parent.name}/{each.name}" for each in places})
-            with self._rest:
-                self.sizes = await trio.to_thread.run_sync(_sizes, self._folder, abandon_on_cancel=True)
-                await rest(MEASURE_S)
+            with self._sleep_scope:
+                self.sizes = await trio.to_thread.run_sync(_sizes, self._directory, abandon_on_cancel=True)
+                await aligned_sleep(MEASURE_S)
 
     async def _reconcile(self, existing: set[str]) -> None:
         """Compare the book with the `existing` directories. This also marks volumes of earlier releases."""
-        here = [each for each in self.book.entries() if each.node == self._peers.name]
+        here = [each for each in self.registry.entries() if each.node == self._peers.name]
         for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
             self._report_if_missing(entry)
         await self._mark_created(here)
 
-    async def _set_aside_if_superseded(self, place: Path) -> None:
+    async def _rename_if_superseded(self, path: Path) -> None:
         """Give files another name that are not the volume of theirs. Tasks that have them mounted keep them."""
-        owner, name, me = place.parent.name, place.name, self._peers.name
-        if not self.book.is_superseded(owner, name, me) or name not in (folders := os.listdir(place.parent)):
+        owner, name, me = path.parent.name, path.name, self._peers.name
+        if not self.registry.is_superseded(owner, name, me) or name not in (directories := os.listdir(path.parent)):
             return
-        entry = self.book.aside(owner, name, me, folders, time.time())
-        await self._others.take((entry,))  # first: a folder without an entry would be seen by nobody
-        await trio.to_thread.run_sync(rename_in_place, place, entry.name)
-        there = self.book.node_of(owner, name)
-        why = (
-            f"was created twice, and the one on {there} is used"
-            if there
+        entry = self.registry.renamed_entry(owner, name, me, directories, time.time())
+        await self._registry_exchange.apply((entry,))  # first: a folder without an entry would be seen by nobody
+        await trio.to_thread.run_sync(rename_in_place, path, entry.name)
+        current_node = self.registry.node_of(owner, name)
+        reason = (
+            f"was created twice, and the one on {current_node} is used"
+            if current_node
             else f"was deleted while {me} still had its files"
         )
-        text = f"volume {name} {why}; the files on {me} are now volume {entry.name}"
+        text = f"volume {name} {reason}; the files on {me} are now volume {entry.name}"
         self._notify([Notice(NoticeKind.VOLUME_RENAMED, text, node=me, owner=owner)])
-        await self._others.tell_all(entry)
+        await self._registry_exchange.broadcast(entry)
 
 
 def _offers(machine: Scheduler) -> dict[str, set[str]]:
@@ -368,7 +375,7 @@ def _offers(machine: Scheduler) -> dict[str, set[str]]:
 
 def _providers(machine: Scheduler) -> list[str]:
     """Return the nodes that can store users' volumes."""
-    return sorted(node for node, names in _offers(machine).items() if OWN in names)
+    return sorted(node for node, names in _offers(machine).items() if PERSONAL_VOLUMES_ROOT in names)
 
 
 @contextmanager
@@ -376,24 +383,24 @@ def _as_unavailable() -> Iterator[None]:
     """Turn a refusal into VolumeUnavailable, so that the task waits instead of failing."""
     try:
         yield
-    except NotNow as error:
+    except Conflict as error:
         raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {error}") from None
 
 
-def _describe_missing(entry: OwnVolume) -> str:
+def _describe_missing(entry: UserVolume) -> str:
     return (
         f"{entry.name} is missing on {entry.node}; mount or restore its disk, "
         f"or give up its data with `fofoca volume rm --lost {entry.name}`"
     )
 
 
-def _flush_existing(root: Path, entries: Iterable[OwnVolume]) -> list[OwnVolume]:
+def _flush_existing(root: Path, entries: Iterable[UserVolume]) -> list[UserVolume]:
     """Return the volumes whose directories exist, after making sure that these survive a power cut."""
     flushed = []
     for entry in (each for each in entries if os.path.isdir(root / each.key)):
         try:
             for directory in (root / entry.owner, root):
-                with held(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as opened:
+                with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as opened:
                     os.fsync(opened)
         except OSError as error:
             log.warning("cannot flush a volume's directory", volume=entry.key, why=str(error))
@@ -402,27 +409,27 @@ def _flush_existing(root: Path, entries: Iterable[OwnVolume]) -> list[OwnVolume]
     return flushed
 
 
-def _as_own(volume: Volume, project: str) -> Volume:
+def _as_user_volume(volume: Volume, project: str) -> Volume:
     """Return `data` as a folder of OWN, which Compose's projects have each for themselves; InvalidValue."""
     if NAME.fullmatch(volume.name) is None:
         expected = "Use 1 to 32 lowercase letters, digits, underscores or hyphens, such as data."
         raise InvalidValue("files.volumes.name", volume.name, expected)
     name = f"{project}_{volume.name}" if project else volume.name
-    return replace(volume, name=OWN, folder="/".join(filter(None, (name, volume.folder))))
+    return replace(volume, name=PERSONAL_VOLUMES_ROOT, folder="/".join(filter(None, (name, volume.folder))))
 
 
-def _places(folder: Path) -> list[Path]:
-    return list(folder.glob("[!.]*/[!.]*"))
+def _volume_paths(directory: Path) -> list[Path]:
+    return list(directory.glob("[!.]*/[!.]*"))
 
 
-def _sizes(folder: Path) -> dict[str, int]:
+def _sizes(directory: Path) -> dict[str, int]:
     """Return what each volume takes on the disk. Files may go meanwhile."""
-    return {f"{each.parent.name}/{each.name}": _size(each) for each in _places(folder)}
+    return {f"{each.parent.name}/{each.name}": _size(each) for each in _volume_paths(directory)}
 
 
-def _size(place: Path) -> int:
+def _size(path: Path) -> int:
     blocks = 0
-    for top, _, files in os.walk(place):
+    for top, _, files in os.walk(path):
         for name in files:
             with suppress(OSError):
                 blocks += os.lstat(os.path.join(top, name)).st_blocks

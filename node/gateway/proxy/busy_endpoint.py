@@ -20,7 +20,7 @@ from node.base.errors import InvalidValue, NodeError, NotFound, TooLarge, Unknow
 from node.base.http.heads import Malformed
 from node.base.http.streams import BufferedStream
 from node.gateway.proxy.errors import Refused, from_error
-from node.gateway.proxy.responses import of_refusal
+from node.gateway.proxy.responses import refusal_response
 from node.gateway.proxy.site_request import Busy, busy_s
 from node.gateway.sites.directory import SiteDirectory
 from node.peers.minimal_http import Head, take_body, take_head
@@ -59,26 +59,26 @@ class BusyEndpoint:
         try:
             async with stream:
                 with trio.move_on_after(REQUEST_TIMEOUT_S):
-                    await stream.send_all(await self._answer(stream))
+                    await stream.send_all(await self._respond(stream))
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             log.debug("a container closed its connection", why=str(error))
         finally:
             self._slots.release()
 
-    async def _answer(self, stream: trio.SocketStream) -> bytes:
+    async def _respond(self, stream: trio.SocketStream) -> bytes:
         address = stream.socket.getpeername()[0]
         try:
-            head, body = await _request(BufferedStream(stream))
-            await self._busy(address, _key(head), busy_s(_read(body)))
+            head, body = await _read_request(BufferedStream(stream))
+            await self._mark_busy(address, _site_key(head), busy_s(_parse_body(body)))
         except Malformed as error:
-            return _written(Refused(400, "malformed", str(error)))
+            return _encode_refusal(Refused(400, "malformed", str(error)))
         except Refused as refusal:
-            return _written(refusal)
+            return _encode_refusal(refusal)
         except NodeError as error:
-            return _written(from_error(error))
+            return _encode_refusal(from_error(error))
         return b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n"
 
-    async def _busy(self, address: str, key: str, for_s: float) -> None:
+    async def _mark_busy(self, address: str, key: str, for_s: float) -> None:
         allocation = self._owner_of(address.removeprefix("::ffff:"))
         if allocation is None:
             raise NotFound("The request does not come from a container's address.")
@@ -88,7 +88,7 @@ class BusyEndpoint:
         await self._sites.busy(key, for_s)
 
 
-async def _request(stream: BufferedStream) -> tuple[Head, bytes]:
+async def _read_request(stream: BufferedStream) -> tuple[Head, bytes]:
     head = await take_head(stream)
     if head is None:
         raise Malformed("the connection was closed")
@@ -98,7 +98,7 @@ async def _request(stream: BufferedStream) -> tuple[Head, bytes]:
     return head, await take_body(stream, length)
 
 
-def _key(head: Head) -> str:
+def _site_key(head: Head) -> str:
     method, _, rest = head.line.partition(" ")
     path = rest.partition(" ")[0]
     if not (path.startswith(PREFIX) and path.endswith(SUFFIX) and "/" not in path[len(PREFIX) : -len(SUFFIX)]):
@@ -108,15 +108,15 @@ def _key(head: Head) -> str:
     return path[len(PREFIX) : -len(SUFFIX)]
 
 
-def _read(body: bytes) -> Busy:
+def _parse_body(body: bytes) -> Busy:
     try:
         return _decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise InvalidValue("body", "(not shown)", f'Send a body such as {{"for_s": 600}} ({error}).') from None
 
 
-def _written(refusal: Refused) -> bytes:
-    return of_refusal(refusal, None, explained=True).encode(None, keep=False)
+def _encode_refusal(refusal: Refused) -> bytes:
+    return refusal_response(refusal, None, explained=True).encode(None, keep=False)
 
 
 async def open_busy_endpoint(endpoint: BusyEndpoint, hosts: Iterable[str], port: int, nursery: trio.Nursery) -> None:

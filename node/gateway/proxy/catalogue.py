@@ -26,11 +26,11 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from node.base import logs
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import InvalidConfig, InvalidValue, NotFound, shorten
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.toml_files import read_toml
-from scheduler.text_encoding import BadText, field_fault
+from scheduler.text_encoding import BadText, describe_field_error
 
 APPLICATIONS_MAX = 1000
 BYTES_MAX = 16 << 20
@@ -47,7 +47,7 @@ _FIELD = re.compile(r"\{([a-z0-9_-]+)\}")
 Texts = Annotated[dict[str, str], msgspec.Meta(max_length=100)]
 
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 log = logs.get("door")
 
 
@@ -82,7 +82,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     app: dict[str, dict[str, Any]] = {}
 
 
-class Chosen(NamedTuple):
+class ChosenApp(NamedTuple):
     """An application with its options filled in."""
 
     name: str
@@ -127,14 +127,14 @@ class Catalogue:
 
     def __init__(self, apps: Mapping[str, App] | None = None) -> None:
         self.revision = 0
-        self.take(apps or {})
+        self.replace_apps(apps or {})
 
-    def take(self, apps: Mapping[str, App]) -> None:
+    def replace_apps(self, apps: Mapping[str, App]) -> None:
         """Have these applications from now on."""
         self._apps = {"demo": DEMO, **apps}
         self.revision += 1
 
-    def answer_timeout_s(self, application: str, default_s: float) -> float:
+    def response_timeout_s(self, application: str, default_s: float) -> float:
         """Return how long an application, with its options, may take for an answer."""
         app = self._apps.get(application.partition(";")[0])
         return parse_duration(app.answer_timeout) if app is not None and app.answer_timeout else default_s
@@ -153,7 +153,7 @@ class Catalogue:
             )
         return app
 
-    def choose(self, text: str, field: str = "application") -> Chosen:
+    def choose(self, text: str, field: str = "application") -> ChosenApp:
         """Read `NAME;OPTION=VALUE;...`; NotFound, InvalidValue."""
         if len(text) > APPLICATION_LENGTH_MAX:
             raise InvalidValue(field, text, f"Use at most {APPLICATION_LENGTH_MAX} characters.")
@@ -165,20 +165,22 @@ class Catalogue:
             if not equals or option not in app.options:
                 known = ", ".join(app.options) or "none"
                 raise InvalidValue(field, pair, f"Use OPTION=VALUE. The options of {name} are: {known}.")
-            if not _allowed(value, app.options[option]):
-                raise InvalidValue(field, pair, f"The option {option} must be {_choice(app.options[option])}.")
+            if not _is_allowed(value, app.options[option]):
+                raise InvalidValue(
+                    field, pair, f"The option {option} must be {_describe_choices(app.options[option])}."
+                )
             options[option] = value
-        chosen = Chosen(name, app, options)
+        chosen = ChosenApp(name, app, options)
         if not 1 <= chosen.port <= PORT_MAX:
             raise InvalidValue(field, text, f"Use a port from 1 to {PORT_MAX}.")
         return chosen
 
 
-def _choice(values: list[str]) -> str:
+def _describe_choices(values: list[str]) -> str:
     return " or ".join("any whole number" if value == ANY_NUMBER else value for value in values)
 
 
-def _allowed(value: str, values: list[str]) -> bool:
+def _is_allowed(value: str, values: list[str]) -> bool:
     return (value in values and value != ANY_NUMBER) or (
         ANY_NUMBER in values and value.isascii() and value.isdigit() and len(value) <= 10
     )
@@ -198,7 +200,7 @@ def read_apps(path: str | Path) -> dict[str, App]:
     except BadText as error:
         raise InvalidConfig("door.catalogue", str(path), str(error)) from None
     except msgspec.ValidationError as error:
-        raise InvalidConfig("door.catalogue", str(path), ": ".join(field_fault(error))) from None
+        raise InvalidConfig("door.catalogue", str(path), ": ".join(describe_field_error(error))) from None
     if len(tables) > APPLICATIONS_MAX:
         raise InvalidConfig(
             "door.catalogue",
@@ -217,31 +219,31 @@ def _app(name: str, table: Mapping[str, Any]) -> App:
     try:
         return msgspec.convert(table, App)
     except msgspec.ValidationError as error:
-        field, expected = field_fault(error)
+        field, expected = describe_field_error(error)
         value = table.get(re.split(r"[.\[]", field)[0])
         raise InvalidConfig(f"door.catalogue: app.{name}.{field}", value, expected) from None
 
 
 def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
     """Return what is wrong with an application: (field, value, what would be right)."""
-    wrong: list[tuple[str, Any, str]] = []
+    errors: list[tuple[str, Any, str]] = []
     if _NAME.fullmatch(name) is None:
-        wrong.append(("name", name, "Use lowercase letters, digits, '.', '_' and '-'."))
+        errors.append(("name", name, "Use lowercase letters, digits, '.', '_' and '-'."))
     for option, values in app.options.items():
         if _NAME.fullmatch(option) is None or not values or values[0] == ANY_NUMBER:
-            wrong.append(
+            errors.append(
                 (
                     f"options.{option}",
                     values,
                     "Give the option a lowercase name and a list of values, with the default first.",
                 )
             )
-        wrong += [(f"options.{option}", value, "Use letters, digits, '.', '_', '+' and '-'.") for value in values
+        errors += [(f"options.{option}", value, "Use letters, digits, '.', '_', '+' and '-'.") for value in values
                   if value != ANY_NUMBER and _VALUE.fullmatch(value) is None]  # fmt: skip
     for field, text in (("image", app.image), *(("command", word) for word in app.command),
                         *(("cron", word) for word in app.cron), ("cron_every", app.cron_every),
                         *((f"env.{key}", value) for key, value in app.env.items())):  # fmt: skip
-        wrong += [
+        errors += [
             (field, text, f"The placeholder {{{each}}} is not an option of this application.")
             for each in _FIELD.findall(text)
             if each not in app.options
@@ -254,23 +256,23 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
             if (text := getattr(app, field)) or field not in ("answer_timeout", "tmp"):
                 parse(text, field)
         except InvalidValue as error:
-            wrong.append((field, error.value, error.expected))
-    wrong += [(field, path, "Use a path without spaces, such as /health.")
+            errors.append((field, error.value, error.expected))
+    errors += [(field, path, "Use a path without spaces, such as /health.")
               for field, path in (("ready_path", app.ready_path), ("health_path", app.health_path))
               if path and _PATH.fullmatch(path) is None]  # fmt: skip
-    wrong += _wrong_cron(_by_default(app, app.cron_every))
-    port = _by_default(app, str(app.port))
+    errors += _check_cron_interval(_fill_defaults(app, app.cron_every))
+    port = _fill_defaults(app, str(app.port))
     if not port.isdigit() or not 1 <= int(port) <= PORT_MAX:
-        wrong.append(("port", app.port, "Use a port from 1 to 65535, or a placeholder such as {option}."))
-    return wrong
+        errors.append(("port", app.port, "Use a port from 1 to 65535, or a placeholder such as {option}."))
+    return errors
 
 
-def _by_default(app: App, text: str) -> str:
+def _fill_defaults(app: App, text: str) -> str:
     """Fill in the first values of options."""
     return _FIELD.sub(lambda match: app.options.get(match[1], ["?"])[0], text)
 
 
-def _wrong_cron(every: str) -> list[tuple[str, Any, str]]:
+def _check_cron_interval(every: str) -> list[tuple[str, Any, str]]:
     try:
         seconds = parse_duration(every, "cron_every")
     except InvalidValue as error:
@@ -280,26 +282,26 @@ def _wrong_cron(every: str) -> list[tuple[str, Any, str]]:
     )
 
 
-async def follow(catalogue: Catalogue, path: str | None) -> None:
+async def reload_on_change(catalogue: Catalogue, path: str | None) -> None:
     """Read the file again whenever it changes, until cancelled. While it can't be read, the node keeps what it has."""
     if path is None:
         return
-    before = _state(path)
+    before = _file_signature(path)
     while True:
-        await rest(LOOK_S)
-        now = _state(path)
+        await aligned_sleep(POLL_INTERVAL_S)
+        now = _file_signature(path)
         if now == before:
             continue
         before = now
         try:
-            catalogue.take(read_apps(path))
+            catalogue.replace_apps(read_apps(path))
         except InvalidConfig as error:
             log.error("cannot reload the application catalogue; keeping the previous one", why=str(error))
         else:
             log.info("reloaded the application catalogue", applications=len(catalogue.names()))
 
 
-def _state(path: str) -> tuple[int, int, int] | None:
+def _file_signature(path: str) -> tuple[int, int, int] | None:
     """What changes with the file, whether it is written anew or replaced."""
     try:
         stat = Path(path).stat()

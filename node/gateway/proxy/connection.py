@@ -18,11 +18,17 @@ from node.gateway.proxy.forwarding import Forwarding, ForwardRequest
 from node.gateway.proxy.framing import Body, body_of
 from node.gateway.proxy.head import CHUNKED, Request, read_request
 from node.gateway.proxy.headers import Sender
-from node.gateway.proxy.metrics import GONE_STATUS, AccessLogEntry, write
-from node.gateway.proxy.responses import DoorResponse, certificate_for, of_address, of_certificate, of_refusal
+from node.gateway.proxy.metrics import GONE_STATUS, AccessLogEntry, write_access_log
+from node.gateway.proxy.responses import (
+    GatewayResponse,
+    address_response,
+    certificate_for,
+    certificate_response,
+    refusal_response,
+)
 from node.gateway.proxy.site_waker import AwakeSite
-from node.gateway.proxy.state import DoorState
-from node.gateway.proxy.stream import DoorStream
+from node.gateway.proxy.state import GatewayState
+from node.gateway.proxy.stream import GatewayStream
 from scheduler.model.errors import SchedulerError
 from scheduler.model.site import SiteView
 
@@ -36,8 +42,8 @@ class Connection:
 
     def __init__(
         self,
-        state: DoorState,
-        stream: DoorStream,
+        state: GatewayState,
+        stream: GatewayStream,
         address: str,
         idle: Callable[[], AbstractContextManager[object]],
         stopping: Callable[[], bool],
@@ -45,26 +51,26 @@ class Connection:
         self._state = state
         self._stream = stream
         self._address = address
-        self._listed = state.front_ends.has(address)
+        self._listed = state.trusted_proxies.has(address)
         self._idle = idle
         self._stopping = stopping
 
     async def run(self) -> None:
         try:
-            while await self._next():
+            while await self._serve_next():
                 pass
             await self._stream.linger()
         except ClientGone:
             return
 
-    async def _next(self) -> bool:
+    async def _serve_next(self) -> bool:
         """Serve one request; False if the connection ends after it."""
         begun = False
         with self._idle():
-            begun = await self._stream.begun()
+            begun = await self._stream.wait_for_head()
         if not begun:
             raise ClientGone
-        entry = AccessLogEntry(self._address, began_s=trio.current_time())
+        entry = AccessLogEntry(self._address, started_s=trio.current_time())
         received, sent = self._stream.received_bytes - len(self._stream.buffer), self._stream.sent_bytes
         try:
             return await self._serve_one(entry)
@@ -76,7 +82,7 @@ class Connection:
             entry.sent_bytes = self._stream.sent_bytes - sent
             self._state.metrics.add(entry)
             if self._state.config.access_log:
-                write(entry, trio.current_time())
+                write_access_log(entry, trio.current_time())
 
     async def _serve_one(self, entry: AccessLogEntry) -> bool:
         try:
@@ -108,23 +114,23 @@ class Connection:
         config = self._state.config
         if request.length > config.body_bytes_max:
             raise body_too_large(config)
-        sender = self._state.front_ends.sender(self._address, self._listed, request.fields)
-        if sender.front_end and (domain := certificate_for(request)) is not None:
-            sites = await self._state.activator.answering(domain)
-            return await self._answer(of_certificate(domain, bool(sites)), request, body.done, entry)
-        answers = self._answers(request, sender)
+        sender = self._state.trusted_proxies.sender(self._address, self._listed, request.fields)
+        if sender.trusted_proxy and (domain := certificate_for(request)) is not None:
+            sites = await self._state.waker.sites_for_host(domain)
+            return await self._send_response(certificate_response(domain, bool(sites)), request, body.done, entry)
+        wants_address = self._wants_address(request, sender)
         first = await self._first_chunks(request, body)
-        awake = await self._state.activator.site(request, sender, self._while_there)
+        awake = await self._state.waker.wake_site(request, sender, self._while_connected)
         entry.site, entry.cold_ms = awake.view.key, awake.cold_ms
-        if answers:
-            return await self._answer_front_end(request, body, awake, entry)
+        if wants_address:
+            return await self._send_address(request, body, awake, entry)
         forward_request = ForwardRequest(request, sender, body, first)
         forwarding = Forwarding(self._state, self._stream, forward_request, entry, lambda: not self._stopping())
         return await forwarding.run(awake)
 
-    def _answers(self, request: Request, sender: Sender) -> bool:
+    def _wants_address(self, request: Request, sender: Sender) -> bool:
         """Whether the sender wants the site's address. The public never gets it, as it could not reach it."""
-        if not sender.front_end:
+        if not sender.trusted_proxy:
             return False
         mode = request.fields.get(MODE, self._state.config.mode).lower()
         if mode not in MODES:
@@ -145,14 +151,14 @@ class Connection:
             raise body_too_large(self._state.config)
         return first
 
-    async def _while_there(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
+    async def _while_connected(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
         """Await something for the client, as long as it is there; Gone."""
         views: list[SiteView] = []
         failed: list[Exception] = []
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
-                await self._stream.until_end()
+                await self._stream.wait_for_eof()
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(watch)
@@ -170,32 +176,34 @@ class Connection:
             raise ClientGone
         return views[0]
 
-    async def _answer_front_end(self, request: Request, body: Body, awake: AwakeSite, entry: AccessLogEntry) -> bool:
+    async def _send_address(self, request: Request, body: Body, awake: AwakeSite, entry: AccessLogEntry) -> bool:
         """Tell a front end where the site is; that counts as a use of it."""
         view = awake.view
-        self._state.sites.uses.answered(view)
+        self._state.sites.uses.address_given(view)
         self._state.metrics.answered += 1
-        return await self._answer(of_address(view, awake.cold_ms), request, body.done, entry)
+        return await self._send_response(address_response(view, awake.cold_ms), request, body.done, entry)
 
-    async def _refuse(self, refusal: Refused, request: Request | None, lasts: bool, entry: AccessLogEntry) -> bool:
+    async def _refuse(self, refusal: Refused, request: Request | None, reusable: bool, entry: AccessLogEntry) -> bool:
         entry.refused, entry.why = refusal.kind, refusal.detail
-        answer = of_refusal(refusal, request, explained=self._is_operator(request))
-        return await self._answer(answer, request, lasts, entry)
+        response = refusal_response(refusal, request, explained=self._is_operator(request))
+        return await self._send_response(response, request, reusable, entry)
 
     def _is_operator(self, request: Request | None) -> bool:
         """Whether a front end asks for itself, and not for a visitor. A token that is no good is told just that."""
         if request is None or any(request.fields.get(name) for name in RELAYED):
             return False
         try:
-            return self._state.front_ends.sender(self._address, self._listed, request.fields).front_end
+            return self._state.trusted_proxies.sender(self._address, self._listed, request.fields).trusted_proxy
         except NodeError:
             return True
 
-    async def _answer(self, answer: DoorResponse, request: Request | None, lasts: bool, entry: AccessLogEntry) -> bool:
-        keep = lasts and request is not None and request.keeps_alive and not self._stopping()
-        entry.status = answer.status
+    async def _send_response(
+        self, response: GatewayResponse, request: Request | None, reusable: bool, entry: AccessLogEntry
+    ) -> bool:
+        keep = reusable and request is not None and request.keeps_alive and not self._stopping()
+        entry.status = response.status
         try:
-            await self._stream.send(answer.encode(request, keep), self._state.config.stall_timeout_s)
+            await self._stream.send(response.encode(request, keep), self._state.config.stall_timeout_s)
         except trio.BrokenResourceError:
             raise ClientGone from None
         return keep

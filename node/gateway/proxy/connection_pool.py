@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import trio
 
-from node.base.aligned_sleep import rest
-from node.base.http.connections import connected
-from node.base.http.streams import KeptStreams
-from node.gateway.proxy.stream import DoorStream
+from node.base.aligned_sleep import aligned_sleep
+from node.base.http.connections import connect_to_ip
+from node.base.http.streams import StreamPool
+from node.gateway.proxy.stream import GatewayStream
 from scheduler.model.site import SiteView
 
 IDLE_S = 15.0
@@ -31,13 +31,13 @@ class BackendAddress(NamedTuple):
     port: int
 
 
-class BackendPool(KeptStreams[BackendAddress, DoorStream]):
+class BackendPool(StreamPool[BackendAddress, GatewayStream]):
     def __init__(self) -> None:
         super().__init__(IDLE_PER_ADDRESS_MAX, IDLE_MAX)
 
     async def sweep(self) -> None:
         while True:
-            await rest(SWEEP_S)
+            await aligned_sleep(SWEEP_S)
             self.close(before_s=trio.current_time() - IDLE_S)
 
 
@@ -45,10 +45,10 @@ def address_of(view: SiteView) -> BackendAddress:
     return BackendAddress(view.key, view.job, view.address, view.port)
 
 
-async def connect(address: BackendAddress, timeout_s: float) -> DoorStream:
+async def connect(address: BackendAddress, timeout_s: float) -> GatewayStream:
     """Make a connection; OSError tells why there is none."""
     try:
         with trio.fail_after(timeout_s):
-            return DoorStream(await connected(address.host, address.port))
+            return GatewayStream(await connect_to_ip(address.host, address.port))
     except trio.TooSlowError:
         raise TimeoutError(f"connection timed out after {timeout_s:g} s") from None

@@ -12,23 +12,23 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import trio
 
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.gateway.proxy.errors import BackendFailed, ClientGone, Refused
 from node.gateway.proxy.framing import LAST_CHUNK, Body, body_of, chunk
-from node.gateway.proxy.head import CHUNKED, UNTIL_CLOSE, Answer, Request, read_answer
-from node.gateway.proxy.headers import answer_head
-from node.gateway.proxy.stream import DoorStream
+from node.gateway.proxy.head import CHUNKED, UNTIL_CLOSE, Request, Response, read_response
+from node.gateway.proxy.headers import response_head
+from node.gateway.proxy.stream import GatewayStream
 
-ANSWER_HEAD_BYTES_MAX = 64 * 1024
-INTERIM_ANSWERS_MAX = 16
-SLOW_S = 1.0
+RESPONSE_HEAD_BYTES_MAX = 64 * 1024
+INTERIM_RESPONSES_MAX = 16
+REPLACEMENT_CHECK_S = 1.0
 """The interval at which the door checks whether a container that does not answer still runs."""
-MOVED_S = 10.0
+REPLACED_GRACE_S = 10.0
 """How long a container may run on after it was replaced. Requests that can't be repeated wait for its answer until
 then.
 """
 
-NOT_MODIFYING = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
+IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 """Methods that may be repeated (RFC 9110 9.2.2)."""
 
 
@@ -40,23 +40,23 @@ class Exchange(msgspec.Struct):
     `client_lasts`, `backend_lasts`: another exchange may follow there.
     """
 
-    config: DoorSection
-    answer_timeout_s: float
-    client: DoorStream
-    backend: DoorStream
+    config: GatewaySection
+    response_timeout_s: float
+    client: GatewayStream
+    backend: GatewayStream
     request: Request
     body: Body
     first: bytes
     head: bytes
     marks: list[str]
-    may_keep: Callable[[], bool]
+    may_keep_alive: Callable[[], bool]
     moved: Callable[[], Awaitable[bool]]
     status: int = 0
-    nothing_came: bool = False
+    closed_without_response: bool = False
     uploaded: bool = False
     tunnel: bool = False
-    client_lasts: bool = False
-    backend_lasts: bool = False
+    client_reusable: bool = False
+    backend_reusable: bool = False
     body_bytes: int = 0
     failure: Exception | None = None
     _scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
@@ -95,9 +95,9 @@ class Exchange(msgspec.Struct):
         if alive and chunked:
             alive = await self._to_backend(LAST_CHUNK)
         self.uploaded = alive
-        self._due_s = trio.current_time() + self.answer_timeout_s
+        self._due_s = trio.current_time() + self.response_timeout_s
         self._waiting.deadline = min(self._waiting.deadline, self._due_s)
-        await self.client.until_end()
+        await self.client.wait_for_eof()
         raise ClientGone
 
     async def _next_piece(self) -> bytes:
@@ -123,62 +123,64 @@ class Exchange(msgspec.Struct):
     # --- to the client
 
     async def _download(self) -> None:
-        for _ in range(INTERIM_ANSWERS_MAX):
-            answer = await self._answer()
-            if answer.status >= 200:
-                await self._pass_on(answer)
+        for _ in range(INTERIM_RESPONSES_MAX):
+            response = await self._read_response()
+            if response.status >= 200:
+                await self._relay_response(response)
                 return
-            if answer.status == 101:
-                await self._switch(answer)
+            if response.status == 101:
+                await self._switch_protocols(response)
                 return
             if self.request.minor:
-                await self._to_client(answer_head(self.request, answer, [], keep=True))
-        raise BackendFailed(f"it sent {INTERIM_ANSWERS_MAX} interim responses without a final one")
+                await self._to_client(response_head(self.request, response, [], keep=True))
+        raise BackendFailed(f"it sent {INTERIM_RESPONSES_MAX} interim responses without a final one")
 
-    async def _answer(self) -> Answer:
-        return read_answer(await self._answer_bytes(), self.request.method)
+    async def _read_response(self) -> Response:
+        return read_response(await self._wait_for_response_head(), self.request.method)
 
-    async def _answer_bytes(self) -> bytes:
+    async def _wait_for_response_head(self) -> bytes:
         """Return the next head of the backend. Its time runs from when it has the whole request."""
         moved_s = math.inf
         while True:
-            with trio.CancelScope(deadline=min(self._due_s, trio.current_time() + SLOW_S)) as self._waiting:
+            with trio.CancelScope(
+                deadline=min(self._due_s, trio.current_time() + REPLACEMENT_CHECK_S)
+            ) as self._waiting:
                 return await self._head()
             if trio.current_time() >= self._due_s:
-                why = (
+                reason = (
                     "The application did not start its response in time (the application's answer_timeout, or "
                     "door.answer_timeout_s)."
                 )
-                raise Refused(504, "slow-backend", why)
+                raise Refused(504, "slow-backend", reason)
             if await self.moved():
                 moved_s = min(moved_s, trio.current_time())
-            if trio.current_time() - moved_s >= (0.0 if self.repeatable else MOVED_S):
-                self.nothing_came = not self.backend.buffer and not self.status
+            if trio.current_time() - moved_s >= (0.0 if self.repeatable else REPLACED_GRACE_S):
+                self.closed_without_response = not self.backend.buffer and not self.status
                 raise BackendFailed("its container was replaced")
 
     @property
     def repeatable(self) -> bool:
         """Whether the request does no harm if it is sent twice, and can be."""
-        return self.request.length == 0 and self.request.method in NOT_MODIFYING
+        return self.request.length == 0 and self.request.method in IDEMPOTENT_METHODS
 
     async def _head(self) -> bytes:
         try:
-            head = await self.backend.lax_head(ANSWER_HEAD_BYTES_MAX)
+            head = await self.backend.lax_head(RESPONSE_HEAD_BYTES_MAX)
         except Refused as error:
             raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
         if head is None:
-            self.nothing_came = not self.backend.buffer and not self.status
+            self.closed_without_response = not self.backend.buffer and not self.status
             raise BackendFailed("it closed the connection without a response")
         return head
 
-    async def _pass_on(self, answer: Answer) -> None:
+    async def _relay_response(self, response: Response) -> None:
         request = self.request
-        delimited = bool(request.minor) or answer.length not in (CHUNKED, UNTIL_CLOSE)
-        keep = request.keeps_alive and delimited and self._all_read() and self.may_keep()
-        pending = answer_head(request, answer, self.marks, keep)
-        self.status = answer.status
-        chunked = answer.length in (CHUNKED, UNTIL_CLOSE) and bool(request.minor)
-        body = body_of(answer.length)
+        delimited = bool(request.minor) or response.length not in (CHUNKED, UNTIL_CLOSE)
+        keep = request.keeps_alive and delimited and self._all_read() and self.may_keep_alive()
+        pending = response_head(request, response, self.marks, keep)
+        self.status = response.status
+        chunked = response.length in (CHUNKED, UNTIL_CLOSE) and bool(request.minor)
+        body = body_of(response.length)
         while True:
             if pending and not self.backend.buffer and not body.done:
                 await self._to_client(pending)
@@ -190,8 +192,8 @@ class Exchange(msgspec.Struct):
             pending = b""
             if body.done:
                 break
-        self.client_lasts = keep and self._all_read()
-        self.backend_lasts = answer.keeps_alive and self.uploaded and not self.backend.buffer
+        self.client_reusable = keep and self._all_read()
+        self.backend_reusable = response.keeps_alive and self.uploaded and not self.backend.buffer
 
     def _all_read(self) -> bool:
         """Whether no byte of the request's body is still to come from the client."""
@@ -199,16 +201,16 @@ class Exchange(msgspec.Struct):
 
     async def _backend_piece(self, body: Body) -> bytes:
         try:
-            return await self.backend.piece(body, self.answer_timeout_s)
+            return await self.backend.piece(body, self.response_timeout_s)
         except trio.TooSlowError:
             raise BackendFailed("its response stalled (answer_timeout, or door.answer_timeout_s)") from None
         except Refused as error:
             raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
 
-    async def _switch(self, answer: Answer) -> None:
+    async def _switch_protocols(self, response: Response) -> None:
         if not self.request.websocket:
             raise BackendFailed("it switched protocols without an upgrade request")
-        await self._to_client(answer_head(self.request, answer, self.marks, keep=True))
+        await self._to_client(response_head(self.request, response, self.marks, keep=True))
         self.status = 101
         self.tunnel = True
 
@@ -219,7 +221,7 @@ class Exchange(msgspec.Struct):
             raise ClientGone from None
 
 
-def body_too_large(config: DoorSection) -> Refused:
+def body_too_large(config: GatewaySection) -> Refused:
     return Refused(
         413,
         "too-large",

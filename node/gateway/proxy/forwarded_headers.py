@@ -14,22 +14,22 @@ _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", re.ASCII)
 _PAIR = re.compile(rf'({_TOKEN.pattern})=(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]+))', re.ASCII)
 
 
-def origin_lines(said: Fields, address: str, host: str) -> list[str]:
+def origin_lines(trusted: Fields, address: str, host: str) -> list[str]:
     """Return the fields that tell a container of the visitor.
 
     `said`: the fields of a front end, none of anybody else; `address`, `host`: where this request came from, and to.
     """
-    pairs = _pairs(said.get("forwarded"))
-    visitors = _words(said.get("x-forwarded-for")) or [_address(node) for node in pairs.get("for", ())]
-    proto = said.get("x-forwarded-proto") or pairs.get("proto", ["http"])[0]
-    host = said.get("x-forwarded-host") or pairs.get("host", [host])[0]
+    pairs = _pairs(trusted.get("forwarded"))
+    visitors = _words(trusted.get("x-forwarded-for")) or [_address(node) for node in pairs.get("for", ())]
+    proto = trusted.get("x-forwarded-proto") or pairs.get("proto", ["http"])[0]
+    host = trusted.get("x-forwarded-host") or pairs.get("host", [host])[0]
     first, *others = [*visitors, address]
-    told = f"for={_value(_node(first))};host={_quoted(_first(host))};proto={_value(_first(proto))}"
+    client_element = f"for={_value(_node(first))};host={_quoted(_first(host))};proto={_value(_first(proto))}"
     return [
         "X-Forwarded-For: " + ", ".join([first, *others]),
         f"X-Forwarded-Proto: {proto}",
         f"X-Forwarded-Host: {host}",
-        "Forwarded: " + ", ".join([told, *(f"for={_value(_node(other))}" for other in others)]),
+        "Forwarded: " + ", ".join([client_element, *(f"for={_value(_node(other))}" for other in others)]),
     ]
 
 

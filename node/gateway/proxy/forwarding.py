@@ -20,10 +20,10 @@ from node.gateway.proxy.framing import Body
 from node.gateway.proxy.head import Request
 from node.gateway.proxy.headers import Sender, request_head
 from node.gateway.proxy.metrics import AccessLogEntry
-from node.gateway.proxy.responses import host_and_port, marks
-from node.gateway.proxy.site_waker import STARTING_RETRY_S, Ask, AwakeSite, not_awake
-from node.gateway.proxy.state import DoorState
-from node.gateway.proxy.stream import DoorStream
+from node.gateway.proxy.responses import cold_start_headers, host_and_port
+from node.gateway.proxy.site_waker import STARTING_RETRY_S, AwakeSite, RequestSite, not_awake_error
+from node.gateway.proxy.state import GatewayState
+from node.gateway.proxy.stream import GatewayStream
 from scheduler.model.errors import SchedulerError
 from scheduler.model.site import SitePhase, SiteView
 
@@ -46,18 +46,18 @@ class Forwarding:
 
     def __init__(
         self,
-        state: DoorState,
-        client: DoorStream,
+        state: GatewayState,
+        client: GatewayStream,
         forward_request: ForwardRequest,
         entry: AccessLogEntry,
-        may_keep: Callable[[], bool],
+        may_keep_alive: Callable[[], bool],
     ) -> None:
         self._state = state
         self._client = client
         self._forward_request = forward_request
         self._entry = entry
-        self._may_keep = may_keep
-        self._elsewhere: SiteView | None = None
+        self._may_keep_alive = may_keep_alive
+        self._replacement: SiteView | None = None
         self._counted: SiteView | None = None
 
     async def run(self, awake: AwakeSite) -> bool:
@@ -65,7 +65,7 @@ class Forwarding:
         with self._state.request_limits.slot(awake.view.key):
             try:
                 self._count_for(awake.view)
-                return await self._tries(awake)
+                return await self._forward_with_retry(awake)
             finally:
                 self._count_for(None)
 
@@ -73,81 +73,81 @@ class Forwarding:
         """Count the request for the container that it goes to, which is not ended meanwhile."""
         before, self._counted = self._counted, view
         if view is not None and view is not before:
-            self._state.sites.uses.began(view)
+            self._state.sites.uses.request_started(view)
         if before is not None and view is not before:
-            self._state.sites.uses.ended(before)
+            self._state.sites.uses.request_finished(before)
 
-    async def _tries(self, awake: AwakeSite) -> bool:
+    async def _forward_with_retry(self, awake: AwakeSite) -> bool:
         view = awake.view
-        for again in (False, True):
-            backend, view = await self._reach(self._elsewhere or view, awake.ask, fresh=again)
-            was_kept = backend.sent_bytes > 0
+        for is_retry in (False, True):
+            backend, view = await self._connect(self._replacement or view, awake.request_site, fresh=is_retry)
+            was_pooled = backend.sent_bytes > 0
             self._count_for(view)
             exchange = self._exchange(backend, view, awake.cold_ms)
             try:
                 await exchange.run()
             except BackendFailed as error:
-                harmless = exchange.nothing_came and exchange.repeatable
-                if not again and harmless and await self._is_innocent(view, was_kept=was_kept):
+                harmless = exchange.closed_without_response and exchange.repeatable
+                if not is_retry and harmless and await self._is_safe_to_retry(view, was_pooled=was_pooled):
                     self._state.metrics.retried += 1
                     continue
                 if not exchange.status:
                     raise Refused(
                         502, "backend", f"The application at {host_and_port(view)} failed: {error}."
                     ) from None
-                return self._cut()
+                return self._abort_response()
             except Refused:
                 if not exchange.status:
                     raise
-                return self._cut()
+                return self._abort_response()
             finally:
                 self._entry.status = exchange.status
-                if exchange.backend_lasts:
-                    self._state.backends.keep(address_of(view), backend)
+                if exchange.backend_reusable:
+                    self._state.backends.put(address_of(view), backend)
                 elif not exchange.tunnel:
                     backend.close()
             if exchange.tunnel:
                 await self._tunnel(backend)
-            return exchange.client_lasts
+            return exchange.client_reusable
         raise AssertionError("the last attempt neither succeeded nor failed")
 
-    def _exchange(self, backend: DoorStream, view: SiteView, cold_ms: float | None) -> Exchange:
+    def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> Exchange:
         forward_request, config = self._forward_request, self._state.config
-        answer_timeout_s = self._state.activator.catalogue.answer_timeout_s(view.application, config.answer_timeout_s)
+        response_timeout_s = self._state.waker.catalogue.response_timeout_s(view.application, config.answer_timeout_s)
         return Exchange(
             config=config,
-            answer_timeout_s=answer_timeout_s,
+            response_timeout_s=response_timeout_s,
             client=self._client,
             backend=backend,
             request=forward_request.request,
             body=forward_request.body,
             first=forward_request.first,
             head=request_head(forward_request.request, forward_request.sender),
-            marks=marks(cold_ms),
-            may_keep=self._may_keep,
-            moved=lambda: self._moved(view),
+            marks=cold_start_headers(cold_ms),
+            may_keep_alive=self._may_keep_alive,
+            moved=lambda: self._was_replaced(view),
         )
 
-    async def _is_innocent(self, view: SiteView, *, was_kept: bool) -> bool:
+    async def _is_safe_to_retry(self, view: SiteView, *, was_pooled: bool) -> bool:
         """Whether a request that got no answer is not what ended the application: that one takes connections still, and
         closed one that idled; or its container was replaced, and not just started again."""
-        if self._elsewhere is not None:
+        if self._replacement is not None:
             return True
         await trio.sleep(CONNECT_PAUSE_S)
         try:
             (await connect(address_of(view), CONNECT_TRY_S)).close()
         except OSError:
-            now = self._elsewhere = await self._next_place(view)
+            now = self._replacement = await self._find_replacement(view)
             return now is not None and now.job != view.job
-        return was_kept
+        return was_pooled
 
-    def _cut(self) -> bool:
+    def _abort_response(self) -> bool:
         """End a client's answer that can't be whole any more, so that it is seen not to be."""
         self._state.metrics.cut_short += 1
-        self._client.cut()
+        self._client.abort()
         return False
 
-    async def _tunnel(self, backend: DoorStream) -> None:
+    async def _tunnel(self, backend: GatewayStream) -> None:
         config = self._state.config
         self._state.metrics.tunnels += 1
         try:
@@ -156,24 +156,26 @@ class Forwarding:
             self._state.metrics.tunnels -= 1
             backend.close()
 
-    async def _moved(self, view: SiteView) -> bool:
+    async def _was_replaced(self, view: SiteView) -> bool:
         """Whether the site has another container meanwhile. Thaws one that was frozen just when this request came."""
-        now = await self._next_place(view)
-        self._elsewhere = now or self._elsewhere
+        now = await self._find_replacement(view)
+        self._replacement = now or self._replacement
         return now is not None
 
-    async def _next_place(self, view: SiteView) -> SiteView | None:
+    async def _find_replacement(self, view: SiteView) -> SiteView | None:
         try:
             now = await self._state.sites.wake(view.key, 0.0)
         except (NodeError, SchedulerError):
             return None  # the exchange goes on all the same, and tells if it fails
         return now if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view) else None
 
-    async def _reach(self, view: SiteView, ask: Ask, *, fresh: bool) -> tuple[DoorStream, SiteView]:
+    async def _connect(
+        self, view: SiteView, request_site: RequestSite, *, fresh: bool
+    ) -> tuple[GatewayStream, SiteView]:
         """Return a connection to the site, and the site as it is by then, waiting as for one that starts; Refused."""
         config = self._state.config
-        began_s = trio.current_time()
-        until_s, held_until_s = began_s + config.connect_timeout_s, began_s + config.hold_s
+        started_s = trio.current_time()
+        until_s, held_until_s = started_s + config.connect_timeout_s, started_s + config.hold_s
         while True:
             backend = None if fresh else self._state.backends.take(address_of(view))
             if backend is not None:
@@ -183,28 +185,30 @@ class Forwarding:
                 left_s = max(CONNECT_PAUSE_S, until_s - trio.current_time())
                 return await connect(before, min(CONNECT_TRY_S, left_s)), view
             except OSError as error:
-                why = f"{host_and_port(view)} does not accept connections: {error.strerror or error}"
+                reason = f"{host_and_port(view)} does not accept connections: {error.strerror or error}"
             await trio.sleep(CONNECT_PAUSE_S)
             if trio.current_time() >= until_s:
-                view = await self._state.activator.unready(view, ask, why)
+                view = await self._state.waker.report_unready(view, request_site, reason)
                 until_s = held_until_s
             if not view.settled or view.phase is SitePhase.AWAKE:
-                view = await self._state.activator.again(view, ask, max(0.0, held_until_s - trio.current_time()))
+                view = await self._state.waker.refresh(view, request_site, max(0.0, held_until_s - trio.current_time()))
             if view.phase is not SitePhase.AWAKE:
-                raise not_awake(view)
+                raise not_awake_error(view)
             if address_of(view) != before:
                 until_s = trio.current_time() + config.connect_timeout_s
             elif trio.current_time() >= held_until_s:
-                raise Refused(503, "unreachable", f"Site {view.key} is unreachable: {why}.", retry_s=STARTING_RETRY_S)
+                raise Refused(
+                    503, "unreachable", f"Site {view.key} is unreachable: {reason}.", retry_s=STARTING_RETRY_S
+                )
 
 
-async def tunnel(client: DoorStream, backend: DoorStream, idle_s: float, stall_s: float) -> None:
+async def tunnel(client: GatewayStream, backend: GatewayStream, idle_s: float, stall_s: float) -> None:
     """Carry bytes until both directions ended, one side broke, or neither side sent anything for a while."""
     with trio.move_on_after(idle_s) as quiet:
 
-        async def carry(source: DoorStream, target: DoorStream) -> None:
+        async def relay(source: GatewayStream, target: GatewayStream) -> None:
             try:
-                while source.buffer or await source.more():
+                while source.buffer or await source.receive_more():
                     quiet.deadline = trio.current_time() + idle_s
                     data = bytes(source.buffer)
                     source.buffer.clear()
@@ -214,5 +218,5 @@ async def tunnel(client: DoorStream, backend: DoorStream, idle_s: float, stall_s
                 quiet.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(carry, client, backend)
-            nursery.start_soon(carry, backend, client)
+            nursery.start_soon(relay, client, backend)
+            nursery.start_soon(relay, backend, client)

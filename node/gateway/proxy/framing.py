@@ -82,7 +82,7 @@ class Chunked:
         self._left = 0  # of the present chunk
         self._in_data = False
         self._in_trailers = False
-        self._aside = 0  # bytes of extensions and trailers, which cost and carry nothing
+        self._discarded_bytes = 0  # bytes of extensions and trailers, which cost and carry nothing
         self.done = False
 
     def take(self, buffer: bytearray) -> bytes | None:
@@ -111,7 +111,7 @@ class Chunked:
         match = _CHUNK_LINE.fullmatch(line)
         if match is None:
             raise malformed("a chunk's size is not a hexadecimal number")
-        self._put_aside(len(match[2]))
+        self._count_discarded(len(match[2]))
         self._left = int(match[1], 16)
         self._in_data, self._in_trailers = self._left > 0, self._left == 0
 
@@ -133,12 +133,12 @@ class Chunked:
     def _trailer(self, line: bytes) -> None:
         if line and _TRAILER.fullmatch(line) is None:
             raise malformed("a trailer is not a valid header field")
-        self._put_aside(len(line))
+        self._count_discarded(len(line))
         self.done = not line
 
-    def _put_aside(self, count: int) -> None:
-        self._aside += count
-        if self._aside > EXTENSION_BYTES_MAX:
+    def _count_discarded(self, count: int) -> None:
+        self._discarded_bytes += count
+        if self._discarded_bytes > EXTENSION_BYTES_MAX:
             raise malformed(f"chunk extensions and trailers exceed {EXTENSION_BYTES_MAX:,} bytes")
 
 

@@ -11,15 +11,15 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from node.base.http.heads import Malformed, read_head, read_length
+from node.base.http.heads import Malformed, parse_content_length, parse_head
 from node.gateway.proxy.errors import BackendFailed, Refused, malformed, refused_head
 
 TARGET_LENGTH_MAX = 8_192
-ANSWER_FIELDS_MAX = 200
+RESPONSE_FIELDS_MAX = 200
 
 _LETTER = r"[!#$%&'*+.^_`|~0-9A-Za-z-]"
 _REQUEST = re.compile(rf"({_LETTER}{{1,32}}) ([!-~]+) HTTP/([0-9]\.[0-9])", re.ASCII)
-_ANSWER = re.compile(r"HTTP/1\.([01]) ([1-5][0-9]{2})(?: ([^\x00-\x08\x0a-\x1f\x7f]{0,512}))?", re.ASCII)
+_STATUS_LINE = re.compile(r"HTTP/1\.([01]) ([1-5][0-9]{2})(?: ([^\x00-\x08\x0a-\x1f\x7f]{0,512}))?", re.ASCII)
 _HOST = re.compile(r"([A-Za-z0-9._~-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(:[0-9]{0,5})?", re.ASCII)
 _ABSOLUTE = re.compile(r"(?i:https?)://([^/?#]*)(/?.*)", re.ASCII)
 
@@ -90,7 +90,7 @@ class Request(NamedTuple):
         return self.minor == 1 and self.length != 0 and bool(self.fields.values("expect"))
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """The head of a backend's answer, checked."""
 
     status: int
@@ -102,8 +102,8 @@ class Answer(NamedTuple):
     @property
     def keeps_alive(self) -> bool:
         words = self.fields.words("connection")
-        lasts = "close" not in words if self.minor else "keep-alive" in words
-        return lasts and self.length != UNTIL_CLOSE
+        persistent = "close" not in words if self.minor else "keep-alive" in words
+        return persistent and self.length != UNTIL_CLOSE
 
 
 def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Request:
@@ -121,18 +121,18 @@ def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Re
     if len(target) > TARGET_LENGTH_MAX:
         raise Refused(414, "too-large", f"The request target exceeds {TARGET_LENGTH_MAX:,} characters.")
     minor = int(version[2])
-    target, host = _place(method, target, fields, needs_host=needs_host or minor == 1)
+    target, host = _target_and_host(method, target, fields, needs_host=needs_host or minor == 1)
     length = _request_length(fields, minor)
     if fields.get("expect", "100-continue").lower() != "100-continue":
         raise Refused(417, "expectation", "The only supported Expect value is 100-continue.")
     return Request(method, target, minor, host, fields, length)
 
 
-def read_answer(head: bytes, method: str) -> Answer:
+def read_response(head: bytes, method: str) -> Response:
     """Read the head of the answer to a request with this method; BackendFailed."""
     try:
-        line, fields = _read(head, ANSWER_FIELDS_MAX)
-        match = _ANSWER.fullmatch(line)
+        line, fields = _read(head, RESPONSE_FIELDS_MAX)
+        match = _STATUS_LINE.fullmatch(line)
         if match is None:
             raise malformed("the status line is invalid")
         minor, status = int(match[1]), int(match[2])
@@ -143,7 +143,7 @@ def read_answer(head: bytes, method: str) -> Answer:
         length = 0
     elif length is None:
         length = UNTIL_CLOSE
-    return Answer(status, match[3] or "", minor, fields, length)
+    return Response(status, match[3] or "", minor, fields, length)
 
 
 def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
@@ -151,13 +151,13 @@ def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
     if count > fields_max:
         raise Refused(431, "too-large", f"The message has {count} header fields, and the limit is {fields_max}.")
     try:
-        line, fields = read_head(head)
+        line, fields = parse_head(head)
     except Malformed as error:
         raise refused_head(error) from None
     return line, Fields(Field(name.lower(), name, value) for name, value in fields)
 
 
-def _place(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:
+def _target_and_host(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:
     """Return target and host of a request, which must agree where both name a host."""
     hosts = fields.values("host")
     if (hosts or needs_host) and (len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None):
@@ -190,7 +190,7 @@ def _declared_length(fields: Fields) -> Length | None:
         return CHUNKED
     if not lengths:
         return None
-    length = read_length(", ".join(lengths))
+    length = parse_content_length(", ".join(lengths))
     if length is None:
         raise malformed("Content-Length is not a single whole number")
     return length

@@ -11,12 +11,12 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from node.gateway.proxy.forwarded_headers import origin_lines
-from node.gateway.proxy.head import CHUNKED, UNTIL_CLOSE, Answer, Fields, Request
+from node.gateway.proxy.head import CHUNKED, UNTIL_CLOSE, Fields, Request, Response
 from node.gateway.proxy.site_request import HEADERS
 
 PSEUDONYM = "fofoca"
 TOKEN = "x-fofoca-token"  # noqa: S105 (a field's name)
-OWN_PREFIX = "x-fofoca-"
+GATEWAY_PREFIX = "x-fofoca-"
 BACKEND_ADDRESS = "x-backend-address"
 
 _CONNECTION = frozenset(
@@ -26,33 +26,33 @@ _CONNECTION = frozenset(
 _ORIGIN = frozenset({"forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host"})
 _OTHER_ORIGIN = frozenset({"x-real-ip", "x-client-ip", "true-client-ip"})
 _FORWARDED_PREFIX = "x-forwarded-"
-_WISH = frozenset(HEADERS) | {BACKEND_ADDRESS}
+_SITE_HEADERS = frozenset(HEADERS) | {BACKEND_ADDRESS}
 
 
 class Sender(NamedTuple):
     """The sender of a request: its address, whether it is a front end, and whether its Authorization says so."""
 
     address: str
-    front_end: bool = False
+    trusted_proxy: bool = False
     by_authorization: bool = False
 
 
-def is_door_header(key: str) -> bool:
+def is_gateway_header(key: str) -> bool:
     """Whether a field speaks to the door, or for it."""
-    return key in _WISH or key.startswith(OWN_PREFIX)
+    return key in _SITE_HEADERS or key.startswith(GATEWAY_PREFIX)
 
 
 def request_head(request: Request, sender: Sender) -> bytes:
     dropped = {"host", "expect", *_ORIGIN, *request.fields.words("connection")}
-    if not sender.front_end:
+    if not sender.trusted_proxy:
         dropped |= _OTHER_ORIGIN
         names = (key.replace("_", "-") for key, _, _ in request.fields)
         dropped |= {name for name in names if name.startswith(_FORWARDED_PREFIX)}
     if sender.by_authorization:
         dropped.add("authorization")
     lines = [f"{request.method} {request.target} HTTP/1.1", f"Host: {request.host}"]
-    lines += _passing(request.fields, dropped)
-    lines += origin_lines(request.fields if sender.front_end else Fields(), sender.address, request.host)
+    lines += _forwardable_lines(request.fields, dropped)
+    lines += origin_lines(request.fields if sender.trusted_proxy else Fields(), sender.address, request.host)
     lines.append("Via: " + ", ".join([*request.fields.values("via"), f"1.{request.minor} {PSEUDONYM}"]))
     if request.length == CHUNKED:
         lines.append("Transfer-Encoding: chunked")
@@ -64,22 +64,22 @@ def request_head(request: Request, sender: Sender) -> bytes:
     return _joined(lines)
 
 
-def answer_head(request: Request, answer: Answer, marks: list[str], keep: bool) -> bytes:
+def response_head(request: Request, response: Response, marks: list[str], keep: bool) -> bytes:
     """Return the head that the client gets; `marks` are lines of our own."""
-    lines = [f"HTTP/1.1 {answer.status} {answer.reason}"]
-    lines += _passing(answer.fields, {"via", *answer.fields.words("connection")})
-    lines.append("Via: " + ", ".join([*answer.fields.values("via"), f"1.{answer.minor} {PSEUDONYM}"]))
+    lines = [f"HTTP/1.1 {response.status} {response.reason}"]
+    lines += _forwardable_lines(response.fields, {"via", *response.fields.words("connection")})
+    lines.append("Via: " + ", ".join([*response.fields.values("via"), f"1.{response.minor} {PSEUDONYM}"]))
     lines += marks
-    if answer.status == 101:
+    if response.status == 101:
         return _joined([*lines, "Connection: Upgrade", "Upgrade: websocket"])
-    if answer.status < 200:
+    if response.status < 200:
         return _joined(lines)
-    if answer.length in (CHUNKED, UNTIL_CLOSE):
+    if response.length in (CHUNKED, UNTIL_CLOSE):
         lines += ["Transfer-Encoding: chunked"] if request.minor else []
-    elif request.method == "HEAD" or answer.status == 304:
-        lines += [f"Content-Length: {length}" for length in answer.fields.values("content-length")]
-    elif answer.status != 204:
-        lines.append(f"Content-Length: {answer.length}")
+    elif request.method == "HEAD" or response.status == 304:
+        lines += [f"Content-Length: {length}" for length in response.fields.values("content-length")]
+    elif response.status != 204:
+        lines.append(f"Content-Length: {response.length}")
     return _joined([*lines, connection_line(request, keep)])
 
 
@@ -87,11 +87,11 @@ def connection_line(request: Request | None, keep: bool) -> str:
     return "Connection: keep-alive" if keep and request is not None else "Connection: close"
 
 
-def _passing(fields: Fields, dropped: Collection[str]) -> list[str]:
+def _forwardable_lines(fields: Fields, dropped: Collection[str]) -> list[str]:
     lines = []
     for key, name, value in fields:
         dashed = key.replace("_", "-")
-        if dashed in _CONNECTION or dashed in dropped or is_door_header(dashed):
+        if dashed in _CONNECTION or dashed in dropped or is_gateway_header(dashed):
             continue
         lines.append(f"{name}: {value}")
     return lines

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from node.gateway.proxy.errors import Refused
-from scheduler.core.shares import may_have_more
+from scheduler.core.shares import is_below_threshold
 
 FULL_RETRY_S = 2.0
 
@@ -15,9 +15,9 @@ FULL_RETRY_S = 2.0
 class ConcurrencyLimits:
     """A number of places for all, and for each key."""
 
-    def __init__(self, subject: str, setting: str, all_max: int, each_setting: str, each_max: int) -> None:
+    def __init__(self, subject: str, setting: str, total_max: int, each_setting: str, each_max: int) -> None:
         self._subject = subject
-        self._setting, self._all_max = setting, all_max
+        self._setting, self._total_max = setting, total_max
         self._each_setting, self._each_max = each_setting, each_max
         self._taken: Counter[str] = Counter()
         self._by_owner: Counter[str] = Counter()
@@ -29,11 +29,11 @@ class ConcurrencyLimits:
     @contextmanager
     def slot(self, key: str, owner: str | None = None) -> Iterator[None]:
         """Take a place while the context lasts; Refused if all are taken, or the owner has its share already."""
-        if self.count >= self._all_max:
+        if self.count >= self._total_max:
             raise _full(f"{self._subject}: {self.count} in total", self._setting)
         if self._taken[key] >= self._each_max:
             raise _full(f"{self._subject}: {self._taken[key]} for {key}", self._each_setting)
-        if owner is not None and not may_have_more(self._by_owner[owner], self.count, self._all_max):
+        if owner is not None and not is_below_threshold(self._by_owner[owner], self.count, self._total_max):
             raise _full(f"{self._subject}: {self._by_owner[owner]} for one user, {self.count} in total", self._setting)
         self._taken[key] += 1
         self._by_owner[owner or ""] += 1

@@ -28,7 +28,7 @@ class WeightedRoundRobin:
         """
         awake = [view for view in views if view.phase is SitePhase.AWAKE]
         if not awake:
-            return min(views, key=_trouble)
+            return min(views, key=_wake_cost)
         return awake[0] if len(awake) == 1 else self._next(host, awake)
 
     def _next(self, host: str, views: Sequence[SiteView]) -> SiteView:
@@ -45,7 +45,7 @@ def instance_of(key: str) -> str:
     return key.rpartition(":")[2]
 
 
-def _trouble(view: SiteView) -> tuple[int, int, float, str]:
+def _wake_cost(view: SiteView) -> tuple[int, int, float, str]:
     rank = _SOONEST.index(view.phase) if view.phase in _SOONEST else len(_SOONEST)
     if view.phase is SitePhase.BROKEN:
         rank += 1

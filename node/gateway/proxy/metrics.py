@@ -28,13 +28,13 @@ class AccessLogEntry(msgspec.Struct):
     refused: str = ""
     why: str = ""
     cold_ms: float | None = None
-    began_s: float = 0.0
+    started_s: float = 0.0
     received_bytes: int = 0
     sent_bytes: int = 0
 
 
 @dataclass(slots=True)
-class DoorMetrics:
+class GatewayMetrics:
     """Counters that only grow, and gauges of what is open now. `refused` has few keys: the kinds of problems."""
 
     connections: int = 0
@@ -61,7 +61,7 @@ class DoorMetrics:
             self.refused[entry.refused] += 1
 
 
-def write(entry: AccessLogEntry, now_s: float) -> None:
+def write_access_log(entry: AccessLogEntry, now_s: float) -> None:
     log.info(
         "request",
         client=entry.client,
@@ -69,7 +69,7 @@ def write(entry: AccessLogEntry, now_s: float) -> None:
         host=entry.host,
         target=entry.target[:TEXT_LENGTH_MAX],
         status=entry.status,
-        ms=round((now_s - entry.began_s) * 1000, 1),
+        ms=round((now_s - entry.started_s) * 1000, 1),
         received=entry.received_bytes,
         sent=entry.sent_bytes,
         site=entry.site,

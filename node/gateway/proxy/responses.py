@@ -26,7 +26,7 @@ TYPE_PREFIX = "urn:fofoca:problem:"
 CERTIFICATE_PATH = "/certificate"
 REFRESH_S_MAX = 30
 STARTING = "starting"
-FOR_VISITORS = {
+VISITOR_MESSAGES = {
     404: "No site is hosted at this address.",
     408: "The request took too long to arrive.",
     413: "The request is too large.",
@@ -53,7 +53,7 @@ i {{ display: inline-block; width: 2em; height: 2em; border: .2em solid #ccc; bo
 """
 
 
-class DoorResponse(NamedTuple):
+class GatewayResponse(NamedTuple):
     """An answer with a whole body."""
 
     status: int
@@ -75,11 +75,11 @@ class DoorResponse(NamedTuple):
         return ("\r\n".join(head) + "\r\n\r\n").encode("latin-1") + (b"" if bodiless else self.body)
 
 
-def of_refusal(refusal: Refused, request: Request | None, *, explained: bool) -> DoorResponse:
+def refusal_response(refusal: Refused, request: Request | None, *, explained: bool) -> GatewayResponse:
     """Return the answer for a refusal: a page for a browser, else a problem document. `explained`: with its cause."""
     retry = [f"Retry-After: {refusal.retry_after}"] if refusal.retry_after else []
-    line = refusal.detail if explained or refusal.kind == "malformed" else _for_visitors(refusal)
-    if request is not None and _takes_pages(request):
+    line = refusal.detail if explained or refusal.kind == "malformed" else _visitor_message(refusal)
+    if request is not None and _accepts_html(request):
         return _page(refusal, line, retry, refreshes=bool(retry) and request.method == "GET")
     document = {
         "type": TYPE_PREFIX + refusal.kind,
@@ -89,12 +89,12 @@ def of_refusal(refusal: Refused, request: Request | None, *, explained: bool) ->
     }
     if refusal.field and explained:
         document |= {"field": refusal.field, "expected": refusal.expected}
-    return DoorResponse(
+    return GatewayResponse(
         refusal.status, ["Content-Type: application/problem+json", *retry], msgspec.json.encode(document)
     )
 
 
-def of_address(view: SiteView, cold_ms: float | None) -> DoorResponse:
+def address_response(view: SiteView, cold_ms: float | None) -> GatewayResponse:
     """Return where a front end that proxies by itself finds the site."""
     document = {
         "site": view.key,
@@ -105,8 +105,12 @@ def of_address(view: SiteView, cold_ms: float | None) -> DoorResponse:
         "cold_start": cold_ms is not None,
         "start_ms": round(cold_ms or 0.0),
     }
-    lines = ["Content-Type: application/json", f"X-Backend-Address: {host_and_port(view)}", *marks(cold_ms)]
-    return DoorResponse(200, lines, msgspec.json.encode(document))
+    lines = [
+        "Content-Type: application/json",
+        f"X-Backend-Address: {host_and_port(view)}",
+        *cold_start_headers(cold_ms),
+    ]
+    return GatewayResponse(200, lines, msgspec.json.encode(document))
 
 
 def certificate_for(request: Request) -> str | None:
@@ -125,39 +129,39 @@ def _is_address(host: str) -> bool:
     return True
 
 
-def of_certificate(domain: str, known: bool) -> DoorResponse:
+def certificate_response(domain: str, known: bool) -> GatewayResponse:
     """Return whether a certificate may be had for a host name: where a site answers for it."""
     if not known:
         unknown = Refused(404, "unknown-host", f"No site serves the host {domain!r}.")
-        return of_refusal(unknown, None, explained=True)
-    return DoorResponse(200, ["Content-Type: text/plain"], b"a site answers for it\n")
+        return refusal_response(unknown, None, explained=True)
+    return GatewayResponse(200, ["Content-Type: text/plain"], b"a site answers for it\n")
 
 
 def host_and_port(view: SiteView) -> str:
     return join_address(view.address, view.port)
 
 
-def marks(cold_ms: float | None) -> list[str]:
+def cold_start_headers(cold_ms: float | None) -> list[str]:
     """Return the fields that tell of a cold start, and how long the request waited for it (None: it was none)."""
     return [] if cold_ms is None else ["X-Fofoca-Cold-Start: 1", f"X-Fofoca-Start-Ms: {round(cold_ms)}"]
 
 
 def from_browser(request: Request) -> bool:
     """Whether a person waits for the response, whom a page that asks again can keep company."""
-    return request.method == "GET" and _takes_pages(request)
+    return request.method == "GET" and _accepts_html(request)
 
 
-def _takes_pages(request: Request) -> bool:
+def _accepts_html(request: Request) -> bool:
     return "text/html" in request.fields.get("accept").lower()
 
 
-def _for_visitors(refusal: Refused) -> str:
+def _visitor_message(refusal: Refused) -> str:
     if refusal.kind == STARTING:
         return "The site is starting."
-    return FOR_VISITORS.get(refusal.status, "The request cannot be served.")
+    return VISITOR_MESSAGES.get(refusal.status, "The request cannot be served.")
 
 
-def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> DoorResponse:
+def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> GatewayResponse:
     starting = refusal.kind == STARTING
     refresh_s = min(REFRESH_S_MAX, int(refusal.retry_after or 0))
     text = _PAGE.format(
@@ -171,4 +175,4 @@ def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> 
         "Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'",
         *retry,
     ]
-    return DoorResponse(refusal.status, lines, text.encode())
+    return GatewayResponse(refusal.status, lines, text.encode())

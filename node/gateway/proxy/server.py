@@ -10,23 +10,23 @@ import resource
 import trio
 
 from node.base import logs
-from node.base.config.gateway import DoorSection
-from node.base.http.connections import Connections
+from node.base.config.gateway import GatewaySection
+from node.base.http.connections import ServerConnections
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.proxy.connection import Connection
 from node.gateway.proxy.connection_pool import BackendPool
 from node.gateway.proxy.errors import Refused
 from node.gateway.proxy.limits import ConcurrencyLimits
-from node.gateway.proxy.metrics import DoorMetrics
-from node.gateway.proxy.responses import of_refusal
-from node.gateway.proxy.site_waker import Activator
-from node.gateway.proxy.state import DoorState
-from node.gateway.proxy.stream import DoorStream
-from node.gateway.proxy.trusted_proxies import FrontEnds, Verify, client_of, plain_address
+from node.gateway.proxy.metrics import GatewayMetrics
+from node.gateway.proxy.responses import refusal_response
+from node.gateway.proxy.site_waker import SiteWaker
+from node.gateway.proxy.state import GatewayState
+from node.gateway.proxy.stream import GatewayStream
+from node.gateway.proxy.trusted_proxies import TrustedProxies, Verify, client_of, plain_address
 from node.gateway.sites.directory import SiteDirectory
 
 BACKLOG = 1_024
-FILES_FOR_OTHERS = 512
+RESERVED_DESCRIPTORS = 512
 REFUSAL_S = 1.0
 
 log = logs.get("door")
@@ -34,11 +34,11 @@ log = logs.get("door")
 
 async def serve(
     listen: tuple[str, int],
-    config: DoorSection,
+    config: GatewaySection,
     sites: SiteDirectory,
     catalogue: Catalogue,
     verify: Verify | None = None,
-    metrics: DoorMetrics | None = None,
+    metrics: GatewayMetrics | None = None,
     *,
     task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -53,7 +53,7 @@ async def serve(
         raise OSError(
             error.errno, f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. Check door.listen."
         ) from None
-    server = _Server(_state_of(config, sites, catalogue, verify, metrics or DoorMetrics()))
+    server = _Server(_build_state(config, sites, catalogue, verify, metrics or GatewayMetrics()))
 
     async def close_listeners() -> None:
         for listener in listeners:
@@ -61,7 +61,7 @@ async def serve(
 
     try:
         taking = [(listener, server.slots) for listener in listeners]
-        async with server.connections.taken(taking, close_listeners) as nursery:
+        async with server.connections.accept_from(taking, close_listeners) as nursery:
             nursery.start_soon(server.state.backends.sweep)
             task_status.started(listeners[0].socket.getsockname()[1])
     finally:
@@ -69,14 +69,14 @@ async def serve(
         log.info("the gateway stopped", **server.state.metrics.as_dict())
 
 
-def _state_of(
-    config: DoorSection, sites: SiteDirectory, catalogue: Catalogue, verify: Verify | None, metrics: DoorMetrics
-) -> DoorState:
-    return DoorState(
+def _build_state(
+    config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue, verify: Verify | None, metrics: GatewayMetrics
+) -> GatewayState:
+    return GatewayState(
         config=config,
         sites=sites,
-        activator=Activator(config, sites, catalogue),
-        front_ends=FrontEnds(config.front_ends, verify),
+        waker=SiteWaker(config, sites, catalogue),
+        trusted_proxies=TrustedProxies(config.front_ends, verify),
         backends=BackendPool(),
         request_limits=ConcurrencyLimits(
             "active requests",
@@ -91,19 +91,19 @@ def _state_of(
 
 def slots_for(connections_max: int) -> int:
     """Return how many connections this process has descriptors for, two each; the soft limit is raised if it may be."""
-    wanted = 2 * connections_max + FILES_FOR_OTHERS
+    wanted = 2 * connections_max + RESERVED_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    possible = max(1, (soft - FILES_FOR_OTHERS) // 2)
+    possible = max(1, (soft - RESERVED_DESCRIPTORS) // 2)
     if possible < connections_max:
         log.warning("the file descriptor limit is too low for door.connections_max", limit=soft, connections=possible)
     return min(possible, connections_max)
 
 
 class _Server:
-    def __init__(self, state: DoorState) -> None:
+    def __init__(self, state: GatewayState) -> None:
         self.state = state
         self.slots = trio.Semaphore(slots_for(state.config.connections_max))
         self._client_limits = ConcurrencyLimits(
@@ -113,12 +113,14 @@ class _Server:
             "door.client_connections_max",
             state.config.client_connections_max,
         )
-        self.connections = Connections(self._connection, state.config.keep_alive_s, state.config.stop_grace_s, log)
+        self.connections = ServerConnections(
+            self._connection, state.config.keep_alive_s, state.config.stop_grace_s, log
+        )
 
     async def _connection(self, connection: trio.SocketStream) -> None:
         if not self.slots.value:
-            self.connections.end_longest_idle()
-        stream = DoorStream(connection)
+            self.connections.close_longest_idle()
+        stream = GatewayStream(connection)
         metrics = self.state.metrics
         metrics.connections += 1
         metrics.open_connections += 1
@@ -129,25 +131,25 @@ class _Server:
         finally:
             metrics.open_connections -= 1
 
-    async def _serve(self, stream: DoorStream, address: str) -> None:
-        if self.state.front_ends.has(address):
-            await self._carry(stream, address)
+    async def _serve(self, stream: GatewayStream, address: str) -> None:
+        if self.state.trusted_proxies.has(address):
+            await self._run_connection(stream, address)
             return
         try:
             with self._client_limits.slot(client_of(address)):
-                await self._carry(stream, address)
+                await self._run_connection(stream, address)
         except Refused as refusal:
-            await self._turn_away(stream, refusal)
+            await self._reject(stream, refusal)
 
-    async def _carry(self, stream: DoorStream, address: str) -> None:
+    async def _run_connection(self, stream: GatewayStream, address: str) -> None:
         connections = self.connections
-        await Connection(self.state, stream, address, connections.while_idle, lambda: connections.ending).run()
+        await Connection(self.state, stream, address, connections.while_idle, lambda: connections.shutting_down).run()
 
-    async def _turn_away(self, stream: DoorStream, refusal: Refused) -> None:
+    async def _reject(self, stream: GatewayStream, refusal: Refused) -> None:
         """Answer without reading: this client has more than its part already."""
         self.state.metrics.refused["connections"] += 1
         try:
-            await stream.send(of_refusal(refusal, None, explained=False).encode(None, keep=False), REFUSAL_S)
+            await stream.send(refusal_response(refusal, None, explained=False).encode(None, keep=False), REFUSAL_S)
             await stream.end_sending()
         except trio.BrokenResourceError:
             return

@@ -12,7 +12,7 @@ from node.base.host.mounts.volumes import HOMES
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.containers.images.errors import ImageError
 from node.containers.images.reference import check_reference
-from node.gateway.proxy.catalogue import ANY_NUMBER, App, Catalogue, Chosen
+from node.gateway.proxy.catalogue import ANY_NUMBER, App, Catalogue, ChosenApp
 from node.gateway.proxy.site_request import SiteRequest, is_host
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
@@ -94,7 +94,7 @@ def _fault(name: str, application: str, app: App) -> InvalidConfig | None:
     return None
 
 
-def _spec(request: SiteRequest, chosen: Chosen) -> JobSpec:
+def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
     app = chosen.app
     memory_bytes = parse_size(app.memory) if request.memory_mib is None else request.memory_mib * MIB
     limit_milli = 0
@@ -126,11 +126,11 @@ def _spec(request: SiteRequest, chosen: Chosen) -> JobSpec:
     )
 
 
-def _min_instances(request: SiteRequest, chosen: Chosen) -> int:
+def _min_instances(request: SiteRequest, chosen: ChosenApp) -> int:
     return chosen.app.min_instances if request.min_instances is None else request.min_instances
 
 
-def _placement(request: SiteRequest, chosen: Chosen) -> Placement:
+def _placement(request: SiteRequest, chosen: ChosenApp) -> Placement:
     """Spread several instances over different nodes where possible. Only keepers of earlier releases go by it; a
     site whose spec differed from theirs would be replaced."""
     if max(request.number, _min_instances(request, chosen)) < 2:
@@ -144,7 +144,7 @@ def host_name(key: str) -> str:
     return re.sub(r"[^a-z0-9]", "-", key)
 
 
-def _life(chosen: Chosen) -> Life:
+def _life(chosen: ChosenApp) -> Life:
     """Return the health check of the site's container, which is restarted when it is unhealthy, as any task."""
     app = chosen.app
     if not app.health_path:
@@ -154,11 +154,11 @@ def _life(chosen: Chosen) -> Life:
     return Life(health=Health(http=check, interval_s=parse_duration(app.health_interval), start_period_s=start_s))
 
 
-def _files(request: SiteRequest, chosen: Chosen) -> Files:
+def _files(request: SiteRequest, chosen: ChosenApp) -> Files:
     home = (Volume(name=HOMES, target=_home(request, chosen), folder=request.home),) if request.home else ()
     tmp = Scratch(parse_size(chosen.app.tmp), TMP) if chosen.app.tmp else None
     return Files(volumes=home, scratch=tmp)
 
 
-def _home(request: SiteRequest, chosen: Chosen) -> str:
+def _home(request: SiteRequest, chosen: ChosenApp) -> str:
     return chosen.fill(chosen.app.home, user=request.user)

@@ -78,7 +78,7 @@ _BACKEND = re.compile(r"b:u:([a-z0-9_][a-z0-9._-]{0,31}):([1-9][0-9]{0,3})", re.
 _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*", re.ASCII)
 """As browsers ask for them, which take `_` as well."""
-_FOLDER = re.compile(r"(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+){0,15}", re.ASCII)
+_DIRECTORY = re.compile(r"(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+){0,15}", re.ASCII)
 
 
 class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -100,8 +100,8 @@ class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     min_instances: int | None = None
 
     def __post_init__(self) -> None:
-        force_setattr(self, "domains", tuple(map(_as_asked_for, self.domains)))
-        force_setattr(self, "realhost", _as_asked_for(self.realhost))
+        force_setattr(self, "domains", tuple(map(_normalize_host, self.domains)))
+        force_setattr(self, "realhost", _normalize_host(self.realhost))
 
     @property
     def number(self) -> int:
@@ -150,8 +150,8 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
     """Raise InvalidValue unless every value is within its bounds; fields are called by their header if they came so."""
     names = {field: _title(header) for header, field in reversed(HEADERS.items())} if by_header else {}
 
-    def require(good: object, field: str, value: object, expected: str) -> None:
-        if not good:
+    def require(valid: object, field: str, value: object, expected: str) -> None:
+        if not valid:
             raise InvalidValue(names.get(field, field), str(value), expected)
 
     backend = _BACKEND.fullmatch(request.backend)
@@ -161,9 +161,9 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
     require(
         backend[1] == request.user, "backend", request.backend, f"The key must contain the user's name, {request.user}."
     )
-    good = request.instance in (None, request.number)
+    valid = request.instance in (None, request.number)
     require(
-        good, "instance", request.instance, f"Use {request.number}, the instance number in the key {request.backend}."
+        valid, "instance", request.instance, f"Use {request.number}, the instance number in the key {request.backend}."
     )
     require(
         len(request.domains) <= DOMAINS_MAX,
@@ -174,22 +174,22 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
     for domain in request.domains:
         require(is_host(domain.removeprefix(WILDCARD)), "domains", domain, f"Use {EXPECTED['domains']}.")
     require(not request.realhost or is_host(request.realhost), "realhost", request.realhost, "Use a host name.")
-    require(not request.home or _FOLDER.fullmatch(request.home), "home", request.home, f"Use {EXPECTED['home']}.")
-    for field, good in _bounded(request):
-        require(good, field, getattr(request, field), f"Use {EXPECTED[field]}.")
+    require(not request.home or _DIRECTORY.fullmatch(request.home), "home", request.home, f"Use {EXPECTED['home']}.")
+    for field, valid in _bounded(request):
+        require(valid, field, getattr(request, field), f"Use {EXPECTED[field]}.")
     frozen = request.frozen_minutes
-    good = frozen is None or 0 <= frozen <= IDLE_MINUTES_MAX
-    require(good, "frozen_minutes", frozen, f"Use a number of minutes from 0 to {IDLE_MINUTES_MAX}.")
+    valid = frozen is None or 0 <= frozen <= IDLE_MINUTES_MAX
+    require(valid, "frozen_minutes", frozen, f"Use a number of minutes from 0 to {IDLE_MINUTES_MAX}.")
 
 
 def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
     """Yield the numbers of a wish that may be said by header too, and whether each is within its bounds."""
-    memory, cpu, idle, least = request.memory_mib, request.cpu_percent, request.idle_minutes, request.min_instances
+    memory, cpu, idle, minimum = request.memory_mib, request.cpu_percent, request.idle_minutes, request.min_instances
     yield "memory_mib", memory is None or MEMORY_MIB_MIN <= memory <= MEMORY_MIB_MAX
     yield "cpu_percent", cpu is None or 1 <= cpu <= CPU_PERCENT_MAX
     yield "idle_minutes", idle is None or 0 < idle <= IDLE_MINUTES_MAX
     yield "weight", 1 <= request.weight <= WEIGHT_MAX
-    yield "min_instances", least is None or 0 <= least <= INSTANCE_MAX
+    yield "min_instances", minimum is None or 0 <= minimum <= INSTANCE_MAX
 
 
 def is_host(text: str) -> bool:
@@ -197,7 +197,7 @@ def is_host(text: str) -> bool:
     return _HOST.fullmatch(text) is not None
 
 
-def _as_asked_for(name: str) -> str:
+def _normalize_host(name: str) -> str:
     """Return a host's name as browsers write it: `Cafe.com.br` in small letters, others with xn--."""
     name = name.strip()
     if not name.isascii():

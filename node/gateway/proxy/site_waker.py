@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import trio
 
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.base.errors import NodeError, PeerUnreachable, UnknownSite
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.proxy.errors import Refused, from_error, malformed
@@ -27,15 +27,15 @@ from node.gateway.proxy.site_request import HEADERS, from_headers, host_of, is_h
 from node.gateway.sites.directory import SiteDirectory
 from scheduler.model.errors import SchedulerError
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
-from scheduler.sites.hosts import FRONT_END, declared
+from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
-REQUESTS_MAX = 1_000
+SITE_CACHE_MAX = 1_000
 STARTING_RETRY_S = 2.0
-HOPELESS_RETRY_S = 30.0
-ASK_AGAIN_S = 0.25
+UNSCHEDULABLE_RETRY_S = 30.0
+POLL_INTERVAL_S = 0.25
 
 
-Ask = Callable[[float], Awaitable[SiteView]]
+RequestSite = Callable[[float], Awaitable[SiteView]]
 """Asks for a site, and waits a limited time for it to be awake."""
 
 Hold = Callable[[Callable[[], Awaitable[SiteView]]], Awaitable[SiteView]]
@@ -47,93 +47,97 @@ class AwakeSite(NamedTuple):
 
     view: SiteView
     cold_ms: float | None
-    ask: Ask
+    request_site: RequestSite
 
 
-class Activator:
+class SiteWaker:
     """Finds and wakes sites for requests. `waiting_limits` bounds how many are held."""
 
-    def __init__(self, config: DoorSection, sites: SiteDirectory, catalogue: Catalogue) -> None:
+    def __init__(self, config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue) -> None:
         self._hold_s, self._browser_hold_s = config.hold_s, min(config.hold_s, config.browser_hold_s)
         self._sites = sites
         self.catalogue = catalogue
         self._load_balancer = WeightedRoundRobin()
-        self._built: OrderedDict[tuple[str, ...], Site] = OrderedDict()
+        self._site_cache: OrderedDict[tuple[str, ...], Site] = OrderedDict()
         self.waiting_limits = ConcurrencyLimits(
             "waiting requests", "door.waiting_max", config.waiting_max, "door.site_waiting_max", config.site_waiting_max
         )
 
-    async def site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
+    async def wake_site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
         """Return the awake site a request is for; Refused where there is none, or not in time."""
         try:
-            return await self._site(request, sender, hold)
+            return await self._wake_site(request, sender, hold)
         except (NodeError, SchedulerError) as error:
             raise from_error(error) from None
 
-    async def again(self, view: SiteView, ask: Ask, wait_s: float) -> SiteView:
+    async def refresh(self, view: SiteView, request_site: RequestSite, wait_s: float) -> SiteView:
         """Ask the keeper anew about a site nobody answers for; Refused."""
-        return await self._or_anew(self._sites.wake(view.key, wait_s), view, ask, wait_s)
+        return await self._with_failover(self._sites.wake(view.key, wait_s), view, request_site, wait_s)
 
-    async def unready(self, view: SiteView, ask: Ask, why: str) -> SiteView:
+    async def report_unready(self, view: SiteView, request_site: RequestSite, reason: str) -> SiteView:
         """Tell the keeper that nobody answers at an awake site's address; return what it is now. Refused."""
-        return await self._or_anew(self._sites.unready(view.key, view.keeper, why), view, ask, 0.0)
+        return await self._with_failover(
+            self._sites.report_unready(view.key, view.keeper, reason), view, request_site, 0.0
+        )
 
-    async def _or_anew(self, answer: Awaitable[SiteView], view: SiteView, ask: Ask, wait_s: float) -> SiteView:
+    async def _with_failover(
+        self, response: Awaitable[SiteView], view: SiteView, request_site: RequestSite, wait_s: float
+    ) -> SiteView:
         """A site that was there a moment ago, and that nobody knows now, went with its keeper: ask as the request did.
         Where that names only a host, visitors are to come again: it is not gone for good."""
         try:
             try:
-                return await answer
+                return await response
             except (UnknownSite, PeerUnreachable):
-                return await ask(wait_s)
+                return await request_site(wait_s)
         except UnknownSite:
-            why = (
+            reason = (
                 f"Site {view.key} is unavailable because its controller node {view.keeper} is unreachable. "
                 "Try again shortly."
             )
-            raise Refused(503, "node-unreachable", why, retry_s=STARTING_RETRY_S) from None
+            raise Refused(503, "node-unreachable", reason, retry_s=STARTING_RETRY_S) from None
         except (NodeError, SchedulerError) as error:
             raise from_error(error) from None
 
-    async def _site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
-        began_s = trio.current_time()
-        until_s = began_s + (self._browser_hold_s if from_browser(request) else self._hold_s)
-        key, ask = await self._asking(request, sender)
-        phase = self._sites.remembered(key)
+    async def _wake_site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
+        started_s = trio.current_time()
+        until_s = started_s + (self._browser_hold_s if from_browser(request) else self._hold_s)
+        key, request_site = await self._resolve(request, sender)
+        phase = self._sites.cached_phase(key)
         if phase is SitePhase.AWAKE or key in self.waiting_limits:  # else it sleeps, or is new: one question will do
-            view = await _patiently(ask, 0.0, until_s)
+            view = await _request_with_retry(request_site, 0.0, until_s)
             if view.phase is SitePhase.AWAKE:
                 slept = phase not in (None, SitePhase.AWAKE)
-                return AwakeSite(view, (trio.current_time() - began_s) * 1000 if slept else None, ask)
-        view = await hold(partial(self._held, key, ask, until_s))
+                return AwakeSite(view, (trio.current_time() - started_s) * 1000 if slept else None, request_site)
+        view = await hold(partial(self._wait_until_awake, key, request_site, until_s))
         if view.phase is not SitePhase.AWAKE:
-            raise not_awake(view)
-        waited_s = trio.current_time() - began_s
-        return AwakeSite(view, waited_s * 1000 if view.awake_for_s < waited_s else None, ask)
+            raise not_awake_error(view)
+        waited_s = trio.current_time() - started_s
+        return AwakeSite(view, waited_s * 1000 if view.awake_for_s < waited_s else None, request_site)
 
-    async def _held(self, key: str, ask: Ask, until_s: float) -> SiteView:
+    async def _wait_until_awake(self, key: str, request_site: RequestSite, until_s: float) -> SiteView:
         with self.waiting_limits.slot(key, key.rpartition(":")[0]):
             while True:
-                asked_s = trio.current_time()
-                view = await _patiently(ask, max(0.0, until_s - asked_s), until_s)
+                requested_s = trio.current_time()
+                view = await _request_with_retry(request_site, max(0.0, until_s - requested_s), until_s)
                 now_s = trio.current_time()
                 if view.settled or now_s >= until_s:
                     return view
-                if now_s - asked_s < ASK_AGAIN_S:
-                    await trio.sleep(min(ASK_AGAIN_S, until_s - now_s))
+                if now_s - requested_s < POLL_INTERVAL_S:
+                    await trio.sleep(min(POLL_INTERVAL_S, until_s - now_s))
 
-    async def _asking(self, request: Request, sender: Sender) -> tuple[str, Ask]:
+    async def _resolve(self, request: Request, sender: Sender) -> tuple[str, RequestSite]:
         """Return the key of a request's site, and how to ask for it: the question takes how long to wait."""
         host = host_of(request.host)
-        if sender.front_end:
+        if sender.trusted_proxy:
             fields = _site_fields(request)
             if names_site(fields):
-                site = self._requested(fields, host)
-                return site.key, lambda wait_s: self._sites.want(site, wait_s)
+                wake_site = self._site_from_headers(fields, host)
+                return wake_site.key, lambda wait_s: self._sites.ensure_awake(wake_site, wait_s)
             return await self._by_host(host, fields.get("x-instance", ""))
         return await self._by_host(host, "")
 
-    async def answering(self, host: str) -> tuple[SiteView, ...]:
+    async def sites_for_host(self, host: str) -> tuple[SiteView, ...]:
         """Return the sites that answer for a host name; PeerUnreachable where a node is away that may keep one."""
         views: tuple[SiteView, ...] = ()
         missing: PeerUnreachable | None = None
@@ -147,42 +151,42 @@ class Activator:
             raise missing
         return views
 
-    async def _by_host(self, host: str, instance: str) -> tuple[str, Ask]:
-        views = await self.answering(host)
+    async def _by_host(self, host: str, instance: str) -> tuple[str, RequestSite]:
+        views = await self.sites_for_host(host)
         if instance:
             views = tuple(view for view in views if instance_of(view.key) == instance)
         if not views:
-            raise _unknown(host, instance)
+            raise _unknown_host_error(host, instance)
         chosen = self._load_balancer.choose(host, views)
 
-        async def ask(wait_s: float) -> SiteView:
+        async def request_site(wait_s: float) -> SiteView:
             if not wait_s and chosen.phase is SitePhase.AWAKE:
                 return chosen
             return await self._sites.wake(chosen.key, wait_s)
 
-        return chosen.key, ask
+        return chosen.key, request_site
 
-    def _requested(self, fields: dict[str, str], host: str) -> Site:
+    def _site_from_headers(self, fields: dict[str, str], host: str) -> Site:
         """Return the site that fields ask for; front ends send the same ones over and over."""
-        known = (str(self.catalogue.revision), host, *(part for pair in sorted(fields.items()) for part in pair))
-        site = self._built.get(known)
-        if site is None:
+        cache_key = (str(self.catalogue.revision), host, *(part for pair in sorted(fields.items()) for part in pair))
+        wake_site = self._site_cache.get(cache_key)
+        if wake_site is None:
             built = build_site(from_headers(fields), self.catalogue, host=host, field="X-Application")
-            site = self._built[known] = declared(built, FRONT_END)
-            if len(self._built) > REQUESTS_MAX:
-                self._built.popitem(last=False)
-        return site
+            wake_site = self._site_cache[cache_key] = with_declared_hosts(built, REVERSE_PROXY)
+            if len(self._site_cache) > SITE_CACHE_MAX:
+                self._site_cache.popitem(last=False)
+        return wake_site
 
 
-async def _patiently(ask: Ask, wait_s: float, until_s: float) -> SiteView:
+async def _request_with_retry(request_site: RequestSite, wait_s: float, until_s: float) -> SiteView:
     """Ask, and ask again while the keeper can't be reached: when it is known to be gone, another one takes over."""
     while True:
         try:
-            return await ask(wait_s)
+            return await request_site(wait_s)
         except PeerUnreachable:
-            if trio.current_time() + ASK_AGAIN_S >= until_s:
+            if trio.current_time() + POLL_INTERVAL_S >= until_s:
                 raise
-        await trio.sleep(ASK_AGAIN_S)
+        await trio.sleep(POLL_INTERVAL_S)
 
 
 def _site_fields(request: Request) -> dict[str, str]:
@@ -196,7 +200,7 @@ def _site_fields(request: Request) -> dict[str, str]:
     return fields
 
 
-def not_awake(view: SiteView) -> Refused:
+def not_awake_error(view: SiteView) -> Refused:
     retry_s = view.retry_s or STARTING_RETRY_S
     reason = f": {view.reason}" if view.reason else ""
     if view.phase is SitePhase.BROKEN:
@@ -210,11 +214,13 @@ def not_awake(view: SiteView) -> Refused:
             retry_s=retry_s,
         )
     if view.hopeless:
-        return Refused(503, "no-room", f"Site {view.key} does not fit on any node{reason}.", retry_s=HOPELESS_RETRY_S)
+        return Refused(
+            503, "no-room", f"Site {view.key} does not fit on any node{reason}.", retry_s=UNSCHEDULABLE_RETRY_S
+        )
     return Refused(503, "starting", f"Site {view.key} is {view.phase.value}{reason}.", retry_s=retry_s)
 
 
-def _unknown(host: str, instance: str) -> Refused:
+def _unknown_host_error(host: str, instance: str) -> Refused:
     which = f" with instance {instance}" if instance else ""
     return Refused(
         404,

@@ -21,8 +21,8 @@ LINGER_S = 2.0
 _LAX_END = re.compile(rb"\r?\n\r?\n")
 
 
-class DoorStream(BufferedStream):
-    async def begun(self) -> bool:
+class GatewayStream(BufferedStream):
+    async def wait_for_head(self) -> bool:
         """Wait for the next head to begin; False at the end.
 
         One empty line before it is passed over: some clients send it after the body before (RFC 9112 2.2).
@@ -34,13 +34,13 @@ class DoorStream(BufferedStream):
                 passed = True
             if self.buffer and (passed or self.buffer != b"\r"):
                 return True
-            if not await self.more():
+            if not await self.receive_more():
                 return bool(self.buffer)
 
     async def head(self, bytes_max: int) -> bytes | None:
         """Take the next head, without its final empty line; None where the connection ends before it. Refused."""
         try:
-            return await next_head(self.buffer, self.more, bytes_max)
+            return await next_head(self.buffer, self.receive_more, bytes_max)
         except Malformed as error:
             raise refused_head(error) from None
 
@@ -52,7 +52,7 @@ class DoorStream(BufferedStream):
         while (end := _LAX_END.search(self.buffer)) is None:
             if len(self.buffer) > bytes_max:
                 raise refused_head(HeadTooLarge(bytes_max))
-            if not await self.more():
+            if not await self.receive_more():
                 return None
         head = bytes(self.buffer[: end.start()])
         del self.buffer[: end.end()]
@@ -64,15 +64,15 @@ class DoorStream(BufferedStream):
             if (content := body.take(self.buffer)) is not None:
                 return content
             with trio.fail_after(stall_s):
-                came = await self.more()
-            if not came and (self.broke or not body.end()):
+                received = await self.receive_more()
+            if not received and (self.is_broken or not body.end()):
                 raise BackendFailed("the connection was closed in the middle of a body")
         return b""
 
     async def end_sending(self) -> None:
         """Tell the other side that nothing more comes; it may still send."""
         try:
-            await self.below.send_eof()
+            await self.transport.send_eof()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return
 
@@ -80,11 +80,11 @@ class DoorStream(BufferedStream):
         """Close so that the last answer arrives even where the other side still sends: a reset would destroy it."""
         await self.end_sending()
         with trio.move_on_after(LINGER_S):
-            while await self.more():
+            while await self.receive_more():
                 self.buffer.clear()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Close so that the other side sees that something is missing: by a reset."""
         with contextlib.suppress(OSError):
-            self.below.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close()

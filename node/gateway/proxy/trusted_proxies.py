@@ -16,7 +16,7 @@ Verify = Callable[[str], Principal]
 _ROLES = (Role.DOOR, Role.ADMIN)
 
 
-class FrontEnds:
+class TrustedProxies:
     """Knows the front ends. `verify` is None on nodes without a cluster's key, where no token is any good."""
 
     def __init__(self, networks: Iterable[str], verify: Verify | None) -> None:
@@ -42,7 +42,7 @@ class FrontEnds:
                 raise NotPermitted(
                     f"X-Fofoca-Token: {principal.name} has the role {principal.role}. Use a token with the role door."
                 )
-            return Sender(address, front_end=True)
+            return Sender(address, trusted_proxy=True)
         by_authorization = self._authorized(fields.values("authorization"))
         return Sender(address, listed or by_authorization, by_authorization)
 

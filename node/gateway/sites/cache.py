@@ -15,9 +15,9 @@ import trio
 from node.base.keyed_locks import KeyedLocks
 from scheduler.model.site import Site, SitePhase, SiteView
 
-SITE_LIFE_S = 60.0
+SITE_TTL_S = 60.0
 """Shorter than the time for which keepers remember a door (local_sites.DOOR_LIFE_S)."""
-HOST_LIFE_S, NO_SITE_LIFE_S, PARTIAL_LIFE_S = 30.0, 2.0, 0.5
+HOST_TTL_S, NEGATIVE_TTL_S, PARTIAL_TTL_S = 30.0, 2.0, 0.5
 VIEWS_MAX, HOSTS_MAX = 50_000, 50_000
 REQUESTS_MAX = 8
 """How many requests are remembered for a site. Front ends send the same ones, except for the host name."""
@@ -44,14 +44,14 @@ def host_lock(host: str) -> str:
 class SiteCache:
     """`keepers`: the nodes that may keep sites just now."""
 
-    def __init__(self, keepers: Callable[[], list[str]]) -> None:
-        self._keepers = keepers
+    def __init__(self, controllers: Callable[[], list[str]]) -> None:
+        self._controllers = controllers
         self._sites: OrderedDict[str, _CachedSite] = OrderedDict()
         self._hosts: OrderedDict[str, _CachedHost] = OrderedDict()
 
     # --- sites
 
-    def remembered(self, key: str) -> SitePhase | None:
+    def cached_phase(self, key: str) -> SitePhase | None:
         cached = self._sites.get(key)
         return cached.view.phase if cached is not None else None
 
@@ -65,11 +65,11 @@ class SiteCache:
         awake = cached is not None and cached.view.phase is SitePhase.AWAKE and site in cached.requests
         return cached.view if cached is not None and awake else None
 
-    def keeper_of(self, key: str) -> str | None:
+    def controller_of(self, key: str) -> str | None:
         cached = self._sites.get(key)
-        return cached.view.keeper if cached is not None and cached.view.keeper in self._keepers() else None
+        return cached.view.keeper if cached is not None and cached.view.keeper in self._controllers() else None
 
-    def learn(self, view: SiteView, site: Site | None = None) -> SiteView:
+    def store(self, view: SiteView, site: Site | None = None) -> SiteView:
         """Store a site, and return the newest state known: an answer may be older than the keeper's last message."""
         cached, requests = self._sites.get(view.key), (site,) if site is not None else ()
         if cached is not None:
@@ -79,7 +79,7 @@ class SiteCache:
             if view.fingerprint == cached.view.fingerprint:  # else a request has changed it
                 requests = (*(each for each in cached.requests if each not in requests), *requests)[-REQUESTS_MAX:]
             self._remove_from_hosts(cached.view)
-        self._sites[view.key] = _CachedSite(view, trio.current_time() + SITE_LIFE_S, requests)
+        self._sites[view.key] = _CachedSite(view, trio.current_time() + SITE_TTL_S, requests)
         self._sites.move_to_end(view.key)
         for host in view.hosts:
             if host in self._hosts:
@@ -88,10 +88,10 @@ class SiteCache:
             self._remove_from_hosts(self._sites.popitem(last=False)[1].view)
         return view
 
-    def forget(self, key: str, keeper: str | None = None) -> None:
+    def forget(self, key: str, controller: str | None = None) -> None:
         """Forget a site; if a keeper is given, only if it is that one's."""
         cached = self._sites.get(key)
-        if cached is not None and keeper in (None, cached.view.keeper):
+        if cached is not None and controller in (None, cached.view.keeper):
             del self._sites[key]
             self._remove_from_hosts(cached.view)
 
@@ -99,7 +99,7 @@ class SiteCache:
         for key in [key for key, cached in self._sites.items() if cached.view.node == node]:
             self.forget(key)
 
-    def forget_keeper(self, node: str) -> None:
+    def forget_controller(self, node: str) -> None:
         """Forget a lost keeper's sites, except awake ones, which still answer. Host names are asked about again."""
         for key, cached in list(self._sites.items()):
             if cached.view.keeper == node and cached.view.phase is not SitePhase.AWAKE:
@@ -120,13 +120,13 @@ class SiteCache:
             return None
         return tuple(cached.view for key in sorted(entry.keys) if (cached := self._sites.get(key)) is not None)
 
-    def learn_host(self, host: str, views: list[SiteView], *, complete: bool) -> tuple[SiteView, ...]:
+    def store_host(self, host: str, views: list[SiteView], *, complete: bool) -> tuple[SiteView, ...]:
         """Remember and return what keepers answered about a host name; `complete`: all of them did."""
         for view in views:
-            self.learn(view)
+            self.store(view)
         views = views + self._orphans(host)
-        life_s = PARTIAL_LIFE_S if not complete else HOST_LIFE_S if views else NO_SITE_LIFE_S
-        self._hosts[host] = _CachedHost({view.key for view in views}, trio.current_time() + life_s)
+        ttl_s = PARTIAL_TTL_S if not complete else HOST_TTL_S if views else NEGATIVE_TTL_S
+        self._hosts[host] = _CachedHost({view.key for view in views}, trio.current_time() + ttl_s)
         self._hosts.move_to_end(host)
         if len(self._hosts) > HOSTS_MAX:
             self._hosts.popitem(last=False)
@@ -139,9 +139,9 @@ class SiteCache:
 
     def _orphans(self, host: str) -> list[SiteView]:
         """Return the awake sites of a host name whose keeper is away: their containers run on and still answer."""
-        entry, keepers = self._hosts.get(host), set(self._keepers())
+        entry, controllers = self._hosts.get(host), set(self._controllers())
         views = [self._sites[key].view for key in entry.keys if key in self._sites] if entry is not None else []
-        return [view for view in views if view.keeper not in keepers and view.phase is SitePhase.AWAKE]
+        return [view for view in views if view.keeper not in controllers and view.phase is SitePhase.AWAKE]
 
     def _remove_from_hosts(self, view: SiteView) -> None:
         for host in view.hosts:

@@ -17,15 +17,15 @@ from node.base.host.cgroups import Demand
 from node.containers.images.errors import ImageError
 from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
-from node.gateway.sites.calls import SiteAnswer, encode
+from node.gateway.sites.calls import SiteResponse, encode
 from node.gateway.sites.local_sites import LocalSites
 from node.peers.rpc import Peers
 from scheduler.model.errors import SchedulerError, UnknownSite
 from scheduler.model.events import (
     EnsureSite,
+    RemoteSitesReported,
     RemoveSite,
     RestartSite,
-    SitesKeptElsewhere,
     SiteUnready,
     SiteUsed,
     SleepSite,
@@ -35,7 +35,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.site import Site, SitePhase, SiteUse
 from scheduler.model.task import AllocationId
 from scheduler.sites.claims import SiteClaim, SiteClaims
-from scheduler.sites.site_state import UP
+from scheduler.sites.site_state import UP_PHASES
 
 CLAIM_TIMEOUT_S = 1.0
 CALL_TIMEOUT_S = 5.0
@@ -57,13 +57,13 @@ class SiteCallHandlers:
     ) -> None:
         self._demand = demand
         self._driver = driver
-        self._machine = driver.machine
-        self._me = peers.name
+        self._scheduler = driver.machine
+        self._node_name = peers.name
         self._peers = peers
         self._local_sites = local_sites
         self._complete = complete
         self._set_frozen = set_frozen
-        self._claims = SiteClaims(self._me)
+        self._claims = SiteClaims(self._node_name)
         self._taking: dict[str, trio.Event] = {}
         for method, handler in self._handlers().items():
             peers.register(method, handler)
@@ -88,184 +88,188 @@ class SiteCallHandlers:
 
     # --- what doors ask
 
-    async def _on_want(self, door: str, payload: bytes) -> bytes:
+    async def _on_want(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_wanted(payload)
-        self._local_sites.known_by(door, [request.site.key])
+        self._local_sites.subscribe(gateway, [request.site.key])
         try:
             if elsewhere := await self._ensure(request.site, wake=request.wake):
-                answer = SiteAnswer(elsewhere=elsewhere)
+                response = SiteResponse(redirect=elsewhere)
             else:
-                answer = await self._answer(request.site.key, door, request.wait_s)
+                response = await self._settled_response(request.site.key, gateway, request.wait_s)
         except (SchedulerError, NodeError) as error:
-            answer = calls.answer_of(error)
-        return encode(answer)
+            response = calls.error_response(error)
+        return encode(response)
 
     async def _ensure(self, site: Site, *, wake: bool) -> str:
         """Keep a site from now on; or return the node that keeps it already."""
         while site.key in self._taking:
             await self._taking[site.key].wait()
-        if self._machine.keeps(site.key):
-            await self._driver.ask(msgspec.structs.replace(await self._completed(site), wake=wake))
+        if self._scheduler.controls_site(site.key):
+            await self._driver.request(msgspec.structs.replace(await self._resolve(site), wake=wake))
             return ""
         taken = self._taking[site.key] = trio.Event()
-        self._claims.begin(site.key)
+        self._claims.start(site.key)
         try:
-            wish = msgspec.structs.replace(await self._completed(site), wake=wake)
-            keeper = self._claims.settle(site.key, await self._ask_for_claims(site.key))
-            if keeper != self._me:
-                return keeper
-            await self._driver.ask(wish)
+            event = msgspec.structs.replace(await self._resolve(site), wake=wake)
+            controller = self._claims.resolve(site.key, await self._collect_claims(site.key))
+            if controller != self._node_name:
+                return controller
+            await self._driver.request(event)
             return ""
         finally:
-            self._claims.end(site.key)
+            self._claims.finish(site.key)
             del self._taking[site.key]
             taken.set()
 
-    async def _completed(self, site: Site) -> EnsureSite:
+    async def _resolve(self, site: Site) -> EnsureSite:
         """Resolve the image when a container is to be started, and not for each request to one that is there. A site
         whose next image is nowhere yet stays what it was."""
-        known = self._machine.site_spec(site.key) if self._machine.keeps(site.key) else None
+        known = self._scheduler.site_spec(site.key) if self._scheduler.controls_site(site.key) else None
         if known is not None:
             spec = msgspec.structs.replace(site.spec, image_digest=known.spec.image_digest)
-            if self._machine.site(site.key, 0.0).phase in UP and spec == known.spec:
+            if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == known.spec:
                 return EnsureSite(msgspec.structs.replace(site, spec=spec))
         try:
             return EnsureSite(msgspec.structs.replace(site, spec=await self._complete(site.owner, site.spec)))
         except (UnknownImage, ImageError) as error:
             if known is None or not known.spec.image_digest:
                 raise
-            return EnsureSite(site.running_as(known), lacking=calls.answer_of(error).why)
+            return EnsureSite(site.with_container_of(known), stale_reason=calls.error_response(error).reason)
 
-    async def _ask_for_claims(self, key: str) -> dict[str, SiteClaim]:
+    async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
         """Ask all other nodes whether they keep a site that is new here. Nodes that don't answer are ignored."""
         claims: dict[str, SiteClaim] = {}
 
-        async def ask(node: str) -> None:
+        async def query(node: str) -> None:
             try:
                 claims[node] = calls.read_claim(await self._peers.call(node, calls.WHO, encode(key), CLAIM_TIMEOUT_S))
             except NodeError as error:
                 log.debug("a node did not respond to a site claim query", node=node, why=str(error))
 
         async with trio.open_nursery() as nursery:
-            for node in self._machine.keepers():
-                if node != self._me:
-                    nursery.start_soon(ask, node)
+            for node in self._scheduler.controller_nodes():
+                if node != self._node_name:
+                    nursery.start_soon(query, node)
         return claims
 
-    async def _answer(self, key: str, door: str, wait_s: float) -> SiteAnswer:
+    async def _settled_response(self, key: str, gateway: str, wait_s: float) -> SiteResponse:
         try:
-            return SiteAnswer(await self._local_sites.wait_until_settled(key, door, wait_s))
+            return SiteResponse(await self._local_sites.wait_until_settled(key, gateway, wait_s))
         except UnknownSite as error:  # it was removed meanwhile
-            return calls.answer_of(error)
+            return calls.error_response(error)
 
-    async def _on_wake(self, door: str, payload: bytes) -> bytes:
+    async def _on_wake(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
-        self._local_sites.known_by(door, [request.key])
+        self._local_sites.subscribe(gateway, [request.key])
         try:
-            if self._machine.site(request.key, 0.0).phase is not SitePhase.AWAKE:
-                site = self._machine.site_spec(request.key)
-                await self._driver.ask(await self._completed(site))
+            if self._scheduler.site(request.key, 0.0).phase is not SitePhase.AWAKE:
+                site = self._scheduler.site_spec(request.key)
+                await self._driver.request(await self._resolve(site))
         except (SchedulerError, NodeError) as error:
-            return encode(calls.answer_of(error))
-        return encode(await self._answer(request.key, door, request.wait_s))
+            return encode(calls.error_response(error))
+        return encode(await self._settled_response(request.key, gateway, request.wait_s))
 
-    async def _on_show(self, door: str, payload: bytes) -> bytes:
+    async def _on_show(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
-        return encode(await self._answer(request.key, door, 0.0))
+        return encode(await self._settled_response(request.key, gateway, 0.0))
 
-    async def _on_sleep(self, door: str, payload: bytes) -> bytes:
+    async def _on_sleep(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
         try:
-            await self._driver.ask(SleepSite(request.key))
+            await self._driver.request(SleepSite(request.key))
         except SchedulerError as error:
-            return encode(calls.answer_of(error))
-        return encode(await self._answer(request.key, door, 0.0))
+            return encode(calls.error_response(error))
+        return encode(await self._settled_response(request.key, gateway, 0.0))
 
-    async def _on_restart(self, door: str, payload: bytes) -> bytes:
+    async def _on_restart(self, gateway: str, payload: bytes) -> bytes:
         """With the image as it is now: its name may stand for another one since the container was started."""
         request = calls.read_named(payload)
         try:
-            site = self._machine.site_spec(request.key)
+            site = self._scheduler.site_spec(request.key)
             spec = await self._complete(site.owner, msgspec.structs.replace(site.spec, image_digest=""))
-            await self._driver.ask(RestartSite(request.key, spec))
+            await self._driver.request(RestartSite(request.key, spec))
         except (SchedulerError, NodeError) as error:
-            return encode(calls.answer_of(error))
-        return encode(await self._answer(request.key, door, 0.0))
+            return encode(calls.error_response(error))
+        return encode(await self._settled_response(request.key, gateway, 0.0))
 
-    async def _on_drop(self, door: str, payload: bytes) -> bytes:
+    async def _on_drop(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
         try:
-            view = self._machine.site(request.key, trio.current_time())
-            await self._driver.ask(RemoveSite(request.key))
+            view = self._scheduler.site(request.key, trio.current_time())
+            await self._driver.request(RemoveSite(request.key))
         except SchedulerError as error:
-            return encode(calls.answer_of(error))
-        return encode(SiteAnswer(view))
+            return encode(calls.error_response(error))
+        return encode(SiteResponse(view))
 
-    async def _on_find(self, door: str, payload: bytes) -> bytes:
-        views = self._machine.sites_answering(calls.read_text(payload), trio.current_time())
-        self._local_sites.known_by(door, [view.key for view in views])
+    async def _on_find(self, gateway: str, payload: bytes) -> bytes:
+        views = self._scheduler.sites_for_host(calls.read_text(payload), trio.current_time())
+        self._local_sites.subscribe(gateway, [view.key for view in views])
         return encode(views)
 
     async def _on_who(self, node: str, payload: bytes) -> bytes:
         key = calls.read_text(payload)
-        return encode(SiteClaim.KEPT if self._machine.keeps(key) else self._claims.asked(key, node))
+        return encode(SiteClaim.KEPT if self._scheduler.controls_site(key) else self._claims.on_query(key, node))
 
     async def _on_list(self, node: str, payload: bytes) -> bytes:
         owner = calls.read_text(payload)
-        return encode([view for view in self._machine.sites(trio.current_time()) if owner in ("", view.owner)])
+        return encode([view for view in self._scheduler.sites(trio.current_time()) if owner in ("", view.owner)])
 
-    async def _on_used(self, door: str, payload: bytes) -> bytes:
+    async def _on_used(self, gateway: str, payload: bytes) -> bytes:
         uses = calls.read_uses(payload)
-        self._local_sites.known_by(door, [use.key for use in uses if self._machine.keeps(use.key)])
+        self._local_sites.subscribe(gateway, [use.key for use in uses if self._scheduler.controls_site(use.key)])
         for use in uses:
-            source = "" if use.busy_s else door
+            source = "" if use.busy_s else gateway
             self._driver.post(SiteUsed(use.key, source, use.open, use.age_s, use.busy_s, use.jobs, use.unseen))
         return b""
 
-    async def _on_unready(self, door: str, payload: bytes) -> bytes:
+    async def _on_unready(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
-        self._local_sites.known_by(door, [request.key])
-        log.info("a gateway cannot connect to a site", site=request.key, door=door, why=request.why)
-        self._driver.post(SiteUnready(request.key, request.why))
-        return encode(await self._answer(request.key, door, 0.0))
+        self._local_sites.subscribe(gateway, [request.key])
+        log.info("a gateway cannot connect to a site", site=request.key, door=gateway, why=request.reason)
+        self._driver.post(SiteUnready(request.key, request.reason))
+        return encode(await self._settled_response(request.key, gateway, 0.0))
 
     # --- what other keepers ask
 
-    async def _on_move(self, keeper: str, payload: bytes) -> bytes:
+    async def _on_move(self, controller: str, payload: bytes) -> bytes:
         site = calls.read_site(payload)
-        if not self._machine.keeps(site.key):
-            await self._refusing(self._driver.ask(EnsureSite(site, wake=False)))
+        if not self._scheduler.controls_site(site.key):
+            await self._translate_errors(self._driver.request(EnsureSite(site, wake=False)))
         return b""
 
-    async def _on_compare(self, keeper: str, payload: bytes) -> bytes:
-        both = await self._driver.ask(SitesKeptElsewhere(keeper, calls.read_keepings(payload)))
-        return encode(both)
+    async def _on_compare(self, controller: str, payload: bytes) -> bytes:
+        duplicates = await self._driver.request(RemoteSitesReported(controller, calls.read_controlled_sites(payload)))
+        return encode(duplicates)
 
     async def compare(self, node: str) -> None:
         """Compare sites with a node that appeared, so that one of the two gives up those that both keep."""
-        mine = self._machine.kept_sites()
-        for start in range(0, len(mine), calls.ENTRIES_MAX):
-            batch = encode(mine[start : start + calls.ENTRIES_MAX])
+        local_sites = self._scheduler.site_claims()
+        for start in range(0, len(local_sites), calls.ENTRIES_MAX):
+            batch = encode(local_sites[start : start + calls.ENTRIES_MAX])
             try:
-                both = calls.read_keepings(await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S))
+                duplicates = calls.read_controlled_sites(
+                    await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S)
+                )
             except NodeError as error:
                 log.warning("cannot compare sites with a node", node=node, why=str(error))
                 return
-            if both:
-                log.info("two nodes control the same sites; one of them releases them", other=node, sites=len(both))
-                self._driver.post(SitesKeptElsewhere(node, both))
+            if duplicates:
+                log.info(
+                    "two nodes control the same sites; one of them releases them", other=node, sites=len(duplicates)
+                )
+                self._driver.post(RemoteSitesReported(node, duplicates))
 
-    async def _on_freeze(self, keeper: str, payload: bytes) -> bytes:
+    async def _on_freeze(self, controller: str, payload: bytes) -> bytes:
         request = calls.read_freeze(payload)
-        if not request.frozen and not await self._driver.ask(WakeSiteTask(AllocationId.parse(request.container))):
-            return calls.NO_ROOM
+        if not request.frozen and not await self._driver.request(WakeSiteTask(AllocationId.parse(request.container))):
+            return calls.NO_CAPACITY
         await self._set_frozen(request.container, request.frozen)
         demand = self._demand(request.container) if request.frozen else None
         return encode(SiteUse(demand.memory_bytes, demand.cpu_ns)) if demand is not None else b""
 
     @staticmethod
-    async def _refusing(asked: Awaitable[object]) -> None:
+    async def _translate_errors(operation: Awaitable[object]) -> None:
         try:
-            await asked
+            await operation
         except SchedulerError as error:
-            raise calls.error_of(calls.answer_of(error)) from None
+            raise calls.error_from_response(calls.error_response(error)) from None

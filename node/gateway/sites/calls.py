@@ -10,10 +10,19 @@ from typing import TypeVar
 
 import msgspec
 
-from node.base.errors import Busy, CallerError, InvalidValue, MissingImage, NodeError, NotNow, UnknownImage, UnknownSite
-from scheduler.model.errors import NotPossible, Overloaded, SchedulerError
+from node.base.errors import (
+    Busy,
+    CallerError,
+    Conflict,
+    InvalidValue,
+    MissingImage,
+    NodeError,
+    UnknownImage,
+    UnknownSite,
+)
+from scheduler.model.errors import OperationNotAllowed, Overloaded, SchedulerError
 from scheduler.model.errors import UnknownSite as NotKept
-from scheduler.model.site import KeptSite, Site, SiteUse, SiteView
+from scheduler.model.site import ControlledSite, Site, SiteUse, SiteView
 from scheduler.sites.claims import SiteClaim
 
 WANT, WAKE, SHOW, SLEEP, DROP = "site.want", "site.wake", "site.show", "site.sleep", "site.drop"
@@ -22,7 +31,7 @@ USED, UNREADY, CHANGED = "site.used", "site.unready", "site.changed"
 MOVE, COMPARE, FREEZE, COPY = "site.move", "site.compare", "site.freeze", "site.copy"
 RESTART = "site.restart"
 
-NO_ROOM = b"no room"
+NO_CAPACITY = b"no room"
 """The answer to an order to thaw a container that ends instead, so that another one starts where there is room."""
 
 ENTRIES_MAX = 1_000
@@ -43,7 +52,7 @@ class SiteKeyRequest(msgspec.Struct, frozen=True, array_like=True):
 
     key: str
     wait_s: float = 0.0
-    why: str = ""
+    reason: str = ""
 
 
 class UseReport(msgspec.Struct, frozen=True, array_like=True):
@@ -72,19 +81,19 @@ class FreezeRequest(msgspec.Struct, frozen=True, array_like=True):
     frozen: bool
 
 
-class SiteAnswer(msgspec.Struct, frozen=True, array_like=True):
+class SiteResponse(msgspec.Struct, frozen=True, array_like=True):
     """A site, or an error, or the node to ask instead."""
 
     view: SiteView | None = None
     refusal: str = ""
-    why: str = ""
-    elsewhere: str = ""
+    reason: str = ""
+    redirect: str = ""
 
 
 UNKNOWN = "unknown"
 _KINDS: dict[str, Callable[[str], NodeError]] = {
     UNKNOWN: UnknownSite,
-    "not-now": NotNow,
+    "not-now": Conflict,
     "no-image": MissingImage,
     "busy": Busy,
     "refused": CallerError,
@@ -93,26 +102,26 @@ _KINDS: dict[str, Callable[[str], NodeError]] = {
 encode = msgspec.msgpack.Encoder().encode
 
 
-def answer_of(error: SchedulerError | NodeError) -> SiteAnswer:
+def error_response(error: SchedulerError | NodeError) -> SiteResponse:
     match error:
         case NotKept() | UnknownSite():
             kind = UNKNOWN
         case UnknownImage():
-            why = (
+            reason = (
                 f"The application needs the image {error.value}, which no node has. Add it with `fofoca image import`."
             )
-            return SiteAnswer(refusal="no-image", why=why)
-        case NotPossible() | NotNow():
+            return SiteResponse(refusal="no-image", reason=reason)
+        case OperationNotAllowed() | Conflict():
             kind = "not-now"
         case Overloaded() | Busy():
             kind = "busy"
         case _:
             kind = "refused"
-    return SiteAnswer(refusal=kind, why=str(error))
+    return SiteResponse(refusal=kind, reason=str(error))
 
 
-def error_of(answer: SiteAnswer) -> NodeError:
-    return _KINDS.get(answer.refusal, CallerError)(answer.why)
+def error_from_response(response: SiteResponse) -> NodeError:
+    return _KINDS.get(response.refusal, CallerError)(response.reason)
 
 
 _T = TypeVar("_T")
@@ -138,9 +147,9 @@ read_uses = _reader(tuple[UseReport, ...])
 read_changes = _reader(tuple[SiteUpdate, ...])
 read_freeze = _reader(FreezeRequest)
 read_use = _reader(SiteUse)
-read_answer = _reader(SiteAnswer)
+read_response = _reader(SiteResponse)
 read_views = _reader(tuple[SiteView, ...])
 read_site = _reader(Site)
 read_claim = _reader(SiteClaim)
-read_keepings = _reader(tuple[KeptSite, ...])
+read_controlled_sites = _reader(tuple[ControlledSite, ...])
 read_text = _reader(str)

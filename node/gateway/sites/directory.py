@@ -13,23 +13,23 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, NodeError, NotNow, PeerError, PeerUnreachable, UnknownSite
+from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerUnreachable, UnknownSite
 from node.base.keyed_locks import KeyedLocks
 from node.gateway.sites import calls
 from node.gateway.sites.cache import SiteCache, host_lock
-from node.gateway.sites.calls import EnsureRequest, SiteAnswer, SiteKeyRequest, SiteUpdate, UseReport, encode
+from node.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport, encode
 from node.gateway.sites.use_reports import UseReporter
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
-from scheduler.sites.hosts import of_one_owner
-from scheduler.sites.rendezvous import keeper_of
+from scheduler.sites.hosts import sites_of_host_owner
+from scheduler.sites.rendezvous import controller_of
 
 FIND_TIMEOUT_S = 2.0
 CALL_TIMEOUT_S = 5.0
 POLL_S_MAX = 20.0
 RETRY_S = 0.1
-WAITING_AT_ONE_KEEPER_MAX = 128
+POLLS_PER_CONTROLLER_MAX = 128
 FINDING_MAX = 64
 HOPS_MAX = 4
 
@@ -44,18 +44,18 @@ class SiteDirectory:
     """
 
     def __init__(
-        self, peers: Peers, keepers: Callable[[], list[str]], nursery: trio.Nursery, *, published: bool = False
+        self, peers: Peers, controllers: Callable[[], list[str]], nursery: trio.Nursery, *, published: bool = False
     ) -> None:
         self._peers = peers
-        self._keepers = keepers
+        self._controllers = controllers
         self._nursery = nursery
         self._published = published
-        self._cache = SiteCache(keepers)
-        self.uses = UseReporter(keepers, self._call)
+        self._cache = SiteCache(controllers)
+        self.uses = UseReporter(controllers, self._call)
         self._locks = KeyedLocks()
-        self._away: set[str] = set()
+        self._unreachable: set[str] = set()
         """Nodes that may keep sites, and can't be asked now."""
-        self._asking: dict[str, set[trio.CancelScope]] = defaultdict(set)
+        self._open_calls: dict[str, set[trio.CancelScope]] = defaultdict(set)
         self._waiting: dict[str, trio.CapacityLimiter] = {}
         self._finding = trio.CapacityLimiter(FINDING_MAX)
         peers.register(calls.CHANGED, self._on_changed)
@@ -69,7 +69,7 @@ class SiteDirectory:
         request = encode(EnsureRequest(site, 0.0, wake=False))
         return await self._until_settled(site.key, trio.current_time(), lambda _: (calls.WANT, request))
 
-    async def want(self, site: Site, wait_s: float) -> SiteView:
+    async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
         """Create a site or change it, and wake it, at its keeper. Idempotent, from any node.
 
         Returns when it is AWAKE (its address takes connections), BROKEN, hopeless or failing, else its state after
@@ -86,7 +86,7 @@ class SiteDirectory:
             view = await self._until_settled(
                 site.key, deadline_s, lambda s: (calls.WANT, encode(EnsureRequest(site, s)))
             )
-            self._cache.learn(view, site)
+            self._cache.store(view, site)
             return view
 
     async def wake(self, key: str, wait_s: float) -> SiteView:
@@ -105,41 +105,43 @@ class SiteDirectory:
                 views = self._cache.sites_of(host)
                 if views is None:
                     views = await self._find(host)
-        if not views and self._away:
-            raise PeerUnreachable(min(self._away), f"it is unreachable and might control a site for {host}")
-        return of_one_owner(host, views)
+        if not views and self._unreachable:
+            raise PeerUnreachable(min(self._unreachable), f"it is unreachable and might control a site for {host}")
+        return sites_of_host_owner(host, views)
 
-    def remembered(self, key: str) -> SitePhase | None:
-        return self._cache.remembered(key)
+    def cached_phase(self, key: str) -> SitePhase | None:
+        return self._cache.cached_phase(key)
 
-    async def unready(self, key: str, keeper: str, why: str) -> SiteView:
+    async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
         """Tell the keeper that a site's address does not answer; return the site's present state."""
         self._cache.forget(key)
-        return self._take(await self._ask(keeper, calls.UNREADY, encode(SiteKeyRequest(key, 0.0, why)), CALL_TIMEOUT_S))
+        return self._unwrap(
+            await self._request(controller, calls.UNREADY, encode(SiteKeyRequest(key, 0.0, reason)), CALL_TIMEOUT_S)
+        )
 
     # --- for the API
 
-    async def all_of(self, owner: str) -> tuple[list[SiteView], list[str]]:
+    async def list_sites(self, owner: str) -> tuple[list[SiteView], list[str]]:
         """Return a user's sites ("": everybody's) by key, and the nodes that did not answer."""
-        answers, silent = await self._ask_all(calls.LIST, encode(owner))
-        views = {view.key: view for answer in answers.values() for view in calls.read_views(answer)}
-        return [views[key] for key in sorted(views)], silent
+        responses, unresponsive = await self._call_all(calls.LIST, encode(owner))
+        views = {view.key: view for response in responses.values() for view in calls.read_views(response)}
+        return [views[key] for key in sorted(views)], unresponsive
 
     async def show(self, key: str) -> SiteView:
         """Return a site's present state from its keeper. Raises UnknownSite."""
-        return await self._at_keeper(key, calls.SHOW)
+        return await self._call_controller(key, calls.SHOW)
 
     async def sleep(self, key: str) -> SiteView:
         """End a site's container; UnknownSite, NotNow."""
-        return await self._at_keeper(key, calls.SLEEP)
+        return await self._call_controller(key, calls.SLEEP)
 
     async def restart(self, key: str) -> SiteView:
         """Have another container take the place of a site's; UnknownSite."""
-        return await self._at_keeper(key, calls.RESTART)
+        return await self._call_controller(key, calls.RESTART)
 
     async def drop(self, key: str) -> SiteView:
         """Remove a site, and return its last state. Raises UnknownSite."""
-        view = await self._at_keeper(key, calls.DROP)
+        view = await self._call_controller(key, calls.DROP)
         self._cache.forget(key)
         return view
 
@@ -151,19 +153,19 @@ class SiteDirectory:
 
     # --- members
 
-    def on_back(self, node: str) -> None:
-        self._away.discard(node)
+    def on_node_returned(self, node: str) -> None:
+        self._unreachable.discard(node)
 
-    def on_gone(self, node: str) -> None:
+    def on_node_failed(self, node: str) -> None:
         """Forget the sites on a host that is gone, because their containers are gone, too."""
         self._cache.forget_host(node)
-        self.on_away(node)
+        self.on_node_unreachable(node)
 
-    def on_away(self, node: str) -> None:
+    def on_node_unreachable(self, node: str) -> None:
         """Stop waiting for the answers of a lost agent. Its containers run on, so its awake sites still answer."""
-        self._away.add(node)
-        self._cache.forget_keeper(node)
-        for scope in self._asking.pop(node, ()):
+        self._unreachable.add(node)
+        self._cache.forget_controller(node)
+        for scope in self._open_calls.pop(node, ()):
             scope.cancel()
 
     # --- asking keepers
@@ -172,55 +174,55 @@ class SiteDirectory:
         self, key: str, deadline_s: float, request: Callable[[float], tuple[str, bytes]]
     ) -> SiteView:
         """Ask the keeper, or the node that it names instead, until the site is settled or time is over."""
-        target, hops, located = self._cache.keeper_of(key), 0, False
+        target, hops, located = self._cache.controller_of(key), 0, False
         while True:
             wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
             method, payload = request(wait_s)
             try:
                 if target is None:
-                    target, located = await self._keeper(key, method), True
+                    target, located = await self._choose_controller(key, method), True
                 async with self._slot_at(target):
-                    answer = await self._ask(target, method, payload, wait_s + CALL_TIMEOUT_S)
+                    response = await self._request(target, method, payload, wait_s + CALL_TIMEOUT_S)
             except (PeerError, Busy):
                 if deadline_s - trio.current_time() <= RETRY_S:
                     raise
                 target, hops = None, 0
                 await trio.sleep(RETRY_S)
                 continue
-            if answer.elsewhere and hops < HOPS_MAX:
-                target, hops = answer.elsewhere, hops + 1
+            if response.redirect and hops < HOPS_MAX:
+                target, hops = response.redirect, hops + 1
                 continue
-            if answer.refusal == calls.UNKNOWN and not located:
+            if response.refusal == calls.UNKNOWN and not located:
                 self._cache.forget(key)
                 target = None
                 continue
-            view = self._take(answer)
+            view = self._unwrap(response)
             if view.settled or trio.current_time() >= deadline_s:
                 return view
             target = view.keeper
 
-    async def _keeper(self, key: str, method: str) -> str:
-        return keeper_of(key, self._keepers()) if method == calls.WANT else await self._locate(key)
+    async def _choose_controller(self, key: str, method: str) -> str:
+        return controller_of(key, self._controllers()) if method == calls.WANT else await self._locate(key)
 
-    async def _at_keeper(self, key: str, method: str) -> SiteView:
+    async def _call_controller(self, key: str, method: str) -> SiteView:
         """Call the keeper of a site. If it is not known or no longer keeps the site, all nodes are asked first."""
-        target, request = self._cache.keeper_of(key), encode(SiteKeyRequest(key))
+        target, request = self._cache.controller_of(key), encode(SiteKeyRequest(key))
         if target is not None:
             try:
-                return self._take(await self._ask(target, method, request, CALL_TIMEOUT_S))
+                return self._unwrap(await self._request(target, method, request, CALL_TIMEOUT_S))
             except (UnknownSite, PeerError):
                 self._cache.forget(key)
-        return self._take(await self._ask(await self._locate(key), method, request, CALL_TIMEOUT_S))
+        return self._unwrap(await self._request(await self._locate(key), method, request, CALL_TIMEOUT_S))
 
     async def _locate(self, key: str) -> str:
         """Return the keeper of a site. Raises UnknownSite, or PeerUnreachable if a possible keeper was silent."""
-        likely = keeper_of(key, self._keepers())
+        likely = controller_of(key, self._controllers())
         missing: list[str] = []
-        for nodes in ([likely], [node for node in self._keepers() if node != likely]):
-            answers, silent = await self._ask_all(calls.SHOW, encode(SiteKeyRequest(key)), nodes)
-            missing += silent
-            for node, answer in sorted(answers.items()):
-                if calls.read_answer(answer).view is not None:
+        for nodes in ([likely], [node for node in self._controllers() if node != likely]):
+            responses, unresponsive = await self._call_all(calls.SHOW, encode(SiteKeyRequest(key)), nodes)
+            missing += unresponsive
+            for node, response in sorted(responses.items()):
+                if calls.read_response(response).view is not None:
                     return node
         if missing:
             raise PeerUnreachable(missing[0], f"it did not respond, and might control site {key}")
@@ -234,7 +236,7 @@ class SiteDirectory:
             try:
                 if await self._owner_of(host) not in ("", site.owner):
                     refusals.append(
-                        NotNow(
+                        Conflict(
                             f"The host name {host} belongs to another user's site. An operator can assign it to yours."
                         )
                     )
@@ -251,41 +253,43 @@ class SiteDirectory:
     async def _owner_of(self, host: str) -> str:
         for name in (host, WILDCARD + host.partition(".")[2]):
             async with self._finding:
-                answers, silent = await self._ask_all(calls.FIND, encode(name))
-            if sites := of_one_owner(name, [view for each in answers.values() for view in calls.read_views(each)]):
+                responses, unresponsive = await self._call_all(calls.FIND, encode(name))
+            if sites := sites_of_host_owner(
+                name, [view for each in responses.values() for view in calls.read_views(each)]
+            ):
                 return sites[0].owner
-            if silent:
-                raise PeerUnreachable(silent[0], f"it did not respond, and might control a site for {host}")
+            if unresponsive:
+                raise PeerUnreachable(unresponsive[0], f"it did not respond, and might control a site for {host}")
         return ""
 
     async def _find(self, host: str) -> tuple[SiteView, ...]:
-        answers, silent = await self._ask_all(calls.FIND, encode(host))
-        views = [view for answer in answers.values() for view in calls.read_views(answer)]
-        return self._cache.learn_host(host, views, complete=not silent)
+        responses, unresponsive = await self._call_all(calls.FIND, encode(host))
+        views = [view for response in responses.values() for view in calls.read_views(response)]
+        return self._cache.store_host(host, views, complete=not unresponsive)
 
-    async def _ask_all(
+    async def _call_all(
         self, method: str, payload: bytes, nodes: list[str] | None = None
     ) -> tuple[dict[str, bytes], list[str]]:
         """Ask several keepers (by default all) at once; return the answers by node, and the nodes that gave none."""
-        nodes = self._keepers() if nodes is None else nodes
+        nodes = self._controllers() if nodes is None else nodes
 
-        async def ask(node: str) -> bytes | None:
+        async def call_one(node: str) -> bytes | None:
             try:
                 return await self._call(node, method, payload, FIND_TIMEOUT_S)
             except NodeError as error:
                 log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
 
-        answers = {node: each for node, each in (await of_all(nodes, ask)).items() if each is not None}
-        return answers, sorted(set(nodes) - set(answers))
+        responses = {node: each for node, each in (await call_all(nodes, call_one)).items() if each is not None}
+        return responses, sorted(set(nodes) - set(responses))
 
-    async def _ask(self, keeper: str, method: str, payload: bytes, timeout_s: float) -> SiteAnswer:
-        return calls.read_answer(await self._call(keeper, method, payload, timeout_s))
+    async def _request(self, controller: str, method: str, payload: bytes, timeout_s: float) -> SiteResponse:
+        return calls.read_response(await self._call(controller, method, payload, timeout_s))
 
     async def _call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Call a node. Raises PeerUnreachable, also as soon as gossip reports that the node is away."""
         scope = trio.CancelScope()
-        scopes = self._asking[node]
+        scopes = self._open_calls[node]
         scopes.add(scope)
         try:
             with scope:
@@ -294,32 +298,32 @@ class SiteDirectory:
             scopes.discard(scope)
         raise PeerUnreachable(node, "it became unreachable during the call")
 
-    def _take(self, answer: SiteAnswer) -> SiteView:
-        if answer.view is None:
-            raise calls.error_of(answer)
-        return self._cache.learn(answer.view)
+    def _unwrap(self, response: SiteResponse) -> SiteView:
+        if response.view is None:
+            raise calls.error_from_response(response)
+        return self._cache.store(response.view)
 
-    def _slot_at(self, keeper: str) -> trio.CapacityLimiter:
+    def _slot_at(self, controller: str) -> trio.CapacityLimiter:
         """Bound the long polls at one keeper, so that other calls to it still get through."""
-        return self._waiting.setdefault(keeper, trio.CapacityLimiter(WAITING_AT_ONE_KEEPER_MAX))
+        return self._waiting.setdefault(controller, trio.CapacityLimiter(POLLS_PER_CONTROLLER_MAX))
 
     # --- what keepers send
 
-    async def _on_changed(self, keeper: str, payload: bytes) -> bytes:
+    async def _on_changed(self, controller: str, payload: bytes) -> bytes:
         for update in calls.read_changes(payload):
-            self._apply(keeper, update)
+            self._apply(controller, update)
         return b""
 
-    def _apply(self, keeper: str, update: SiteUpdate) -> None:
+    def _apply(self, controller: str, update: SiteUpdate) -> None:
         """Store a site's new state. If it goes to sleep while it is used here, it is woken again."""
         if update.view is None:
-            self._cache.forget(update.key, keeper)
+            self._cache.forget(update.key, controller)
             return
-        if self._cache.remembered(update.key) is None and not self._cache.is_awaited(update.view, self._locks):
+        if self._cache.cached_phase(update.key) is None and not self._cache.is_awaited(update.view, self._locks):
             return
-        self._cache.learn(update.view)
+        self._cache.store(update.view)
         sleeps = update.view.phase in (SitePhase.FREEZING, SitePhase.FROZEN)
-        if sleeps and self.uses.is_open(update.key, keeper):
+        if sleeps and self.uses.is_open(update.key, controller):
             self._nursery.start_soon(self._wake_again, update.key)
 
     async def _wake_again(self, key: str) -> None:

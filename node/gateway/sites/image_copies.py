@@ -36,12 +36,12 @@ class ImageCopies:
     def __init__(
         self,
         peers: Peers,
-        keepers: Callable[[], list[str]],
+        controllers: Callable[[], list[str]],
         fetch: Callable[[str], Awaitable[object]],
         nursery: trio.Nursery,
     ) -> None:
         self._peers = peers
-        self._keepers = keepers
+        self._controllers = controllers
         self._fetch = fetch
         self._nursery = nursery
         self._one_by_one = trio.CapacityLimiter(1)
@@ -50,30 +50,30 @@ class ImageCopies:
 
     def ensure_copy(self, image: str, node: str) -> None:
         """Have another node fetch the images (a stack of digests) of a site that runs on `node`, in the background."""
-        others = [each for each in self._keepers() if each != node]
+        others = [each for each in self._controllers() if each != node]
         if not image or not others:
             return
-        which = image, rendezvous_choice(image, others)
-        if which in self._seen:
+        copy_key = image, rendezvous_choice(image, others)
+        if copy_key in self._seen:
             return
-        self._seen[which] = None
+        self._seen[copy_key] = None
         if len(self._seen) > SEEN_MAX:
             self._seen.popitem(last=False)
-        self._nursery.start_soon(self._ask, *which)
+        self._nursery.start_soon(self._request_copy, *copy_key)
 
-    async def _ask(self, image: str, node: str) -> None:
+    async def _request_copy(self, image: str, node: str) -> None:
         try:
             await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
         except NodeError as error:
             self._seen.pop((image, node), None)
             log.debug("cannot request an image copy from a node", node=node, why=str(error))
 
-    async def _on_copy(self, keeper: str, payload: bytes) -> bytes:
+    async def _on_copy(self, controller: str, payload: bytes) -> bytes:
         digests = _decode(payload)
-        self._nursery.start_soon(self._get, digests)
+        self._nursery.start_soon(self._fetch_all, digests)
         return b""
 
-    async def _get(self, digests: tuple[str, ...]) -> None:
+    async def _fetch_all(self, digests: tuple[str, ...]) -> None:
         async with self._one_by_one:
             for digest in digests:
                 try:

@@ -22,12 +22,12 @@ from scheduler.model.actions import Action, FreezeSiteTask, MoveSite, ProbeSite,
 from scheduler.model.events import RemoveSite, SiteReady, SiteTaskFrozen, SiteTaskThawed, SiteUnready
 from scheduler.model.site import SitePhase, SiteView
 
-DOOR_LIFE_S = 90.0
+GATEWAY_SUBSCRIPTION_S = 90.0
 """How long a door is told of a site's changes after asking for it. The door forgets the site earlier."""
-SITES_PER_DOOR_MAX = 20_000
+SITES_PER_GATEWAY_MAX = 20_000
 """Above this number expired entries are removed."""
 COMING_UP = (SitePhase.STARTING, SitePhase.THAWING, SitePhase.AWAKE)
-LATER_S = 0.01
+UPDATE_DELAY_S = 0.01
 """Doors are told this much later that a site is awake, so that waiting requests are served first."""
 CALL_TIMEOUT_S = 5.0
 SEND_TRIES_MAX = 3
@@ -51,11 +51,11 @@ class LocalSites:
         self._copy = copy
         self._probe_at = probe
         self._driver = driver
-        self._machine = driver.machine
+        self._scheduler = driver.machine
         self._peers = peers
         self._nursery = nursery
         self._waiters: dict[str, dict[trio.Event, str]] = defaultdict(dict)
-        self._doors: dict[str, dict[str, float]] = defaultdict(dict)
+        self._subscriptions: dict[str, dict[str, float]] = defaultdict(dict)
         self._unsent: dict[str, set[str]] = {}
 
     # --- what the machine wants done
@@ -78,10 +78,10 @@ class LocalSites:
         return True
 
     async def _probe(self, action: ProbeSite) -> None:
-        why = await self._probe_at(action.address, action.port, action.path, action.ready_s)
-        if why:
-            log.warning("a site's container is not responding", site=action.key, container=str(action.id), why=why)
-            self._driver.post(SiteUnready(action.key, why, action.id))
+        reason = await self._probe_at(action.address, action.port, action.path, action.ready_s)
+        if reason:
+            log.warning("a site's container is not responding", site=action.key, container=str(action.id), why=reason)
+            self._driver.post(SiteUnready(action.key, reason, action.id))
         else:
             self._driver.post(SiteReady(action.key, action.id))
 
@@ -89,8 +89,8 @@ class LocalSites:
         """Freeze a container. Unless its node refuses, it counts as frozen, because thawing it later does no harm."""
         worked, use = True, None
         try:
-            answer = await self._set_frozen(action.node, str(action.id), frozen=True)
-            use = calls.read_use(answer) if answer else None
+            response = await self._set_frozen(action.node, str(action.id), frozen=True)
+            use = calls.read_use(response) if response else None
         except PeerRefused as error:
             log.warning("cannot freeze a site's container", site=action.key, why=error.why)
             worked = False
@@ -102,7 +102,7 @@ class LocalSites:
         """Thaw a container. If its node does not answer, try again some times."""
         for _ in range(THAW_TRIES_MAX):
             try:
-                if await self._set_frozen(action.node, str(action.id), frozen=False) == calls.NO_ROOM:
+                if await self._set_frozen(action.node, str(action.id), frozen=False) == calls.NO_CAPACITY:
                     return  # its home hears of its end
                 break
             except PeerRefused:
@@ -117,12 +117,12 @@ class LocalSites:
 
     async def _move(self, action: MoveSite) -> None:
         try:
-            await self._peers.call(action.keeper, calls.MOVE, encode(action.site), CALL_TIMEOUT_S)
+            await self._peers.call(action.controller, calls.MOVE, encode(action.site), CALL_TIMEOUT_S)
         except NodeError as error:
             log.debug(
                 "cannot hand over a site to another controller",
                 site=action.site.key,
-                keeper=action.keeper,
+                keeper=action.controller,
                 why=str(error),
             )
         else:
@@ -136,76 +136,76 @@ class LocalSites:
             waiter.set()
         now, view = trio.current_time(), self._view(change.key)
         if view is not None and view.phase is SitePhase.AWAKE:
-            self._copy(self._machine.site_spec(change.key).spec.image_digest, view.node)
-        answered = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
-        told: list[str] = []
-        for door in self._machine.keepers() if change.everywhere else list(self._doors):
-            if door in answered:  # its present state
+            self._copy(self._scheduler.site_spec(change.key).spec.image_digest, view.node)
+        responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
+        recipients: list[str] = []
+        for gateway in self._scheduler.controller_nodes() if change.everywhere else list(self._subscriptions):
+            if gateway in responded_to:  # its present state
                 continue
-            known = self._doors[door]
-            if change.everywhere or known.get(change.key, 0.0) > now:
-                told.append(door)
+            subscribed = self._subscriptions[gateway]
+            if change.everywhere or subscribed.get(change.key, 0.0) > now:
+                recipients.append(gateway)
             else:
-                known.pop(change.key, None)
+                subscribed.pop(change.key, None)
         if view is not None and view.phase in COMING_UP:
-            self._nursery.start_soon(self._send_later, told, change.key)
+            self._nursery.start_soon(self._send_later, recipients, change.key)
         else:
-            self._send_soon(told, change.key)
+            self._send_soon(recipients, change.key)
 
-    async def _send_later(self, doors: Iterable[str], key: str) -> None:
-        await trio.sleep(LATER_S)
-        self._send_soon(doors, key)
+    async def _send_later(self, gateways: Iterable[str], key: str) -> None:
+        await trio.sleep(UPDATE_DELAY_S)
+        self._send_soon(gateways, key)
 
-    def _send_soon(self, doors: Iterable[str], key: str) -> None:
-        for door in doors:
-            if door in self._unsent:
-                self._unsent[door].add(key)
+    def _send_soon(self, gateways: Iterable[str], key: str) -> None:
+        for gateway in gateways:
+            if gateway in self._unsent:
+                self._unsent[gateway].add(key)
             else:
-                self._unsent[door] = {key}
-                self._nursery.start_soon(self._send, door)
+                self._unsent[gateway] = {key}
+                self._nursery.start_soon(self._send, gateway)
 
-    async def _send(self, door: str) -> None:
+    async def _send(self, gateway: str) -> None:
         """One call at a time to each door, each with what is true when it is made: so none overtakes another."""
         tries = 0
-        while keys := sorted(self._unsent[door])[: calls.ENTRIES_MAX]:
-            self._unsent[door].difference_update(keys)
+        while keys := sorted(self._unsent[gateway])[: calls.ENTRIES_MAX]:
+            self._unsent[gateway].difference_update(keys)
             updates = [SiteUpdate(key, self._view(key)) for key in keys]
             try:
-                await self._peers.call(door, calls.CHANGED, encode(updates), CALL_TIMEOUT_S)
+                await self._peers.call(gateway, calls.CHANGED, encode(updates), CALL_TIMEOUT_S)
             except NodeError as error:
                 tries += 1
                 if tries < SEND_TRIES_MAX:
-                    self._unsent[door].update(keys)
+                    self._unsent[gateway].update(keys)
                     await trio.sleep(RETRY_S)
                 else:
-                    log.debug("cannot send site updates to a gateway", door=door, sites=len(keys), why=str(error))
+                    log.debug("cannot send site updates to a gateway", door=gateway, sites=len(keys), why=str(error))
             else:
                 tries = 0
-        del self._unsent[door]
+        del self._unsent[gateway]
 
     def _view(self, key: str) -> SiteView | None:
-        return self._machine.site(key, trio.current_time()) if self._machine.keeps(key) else None
+        return self._scheduler.site(key, trio.current_time()) if self._scheduler.controls_site(key) else None
 
-    def known_by(self, door: str, keys: Iterable[str]) -> None:
+    def subscribe(self, gateway: str, keys: Iterable[str]) -> None:
         """Tell a door about changes of these sites from now on, for a while."""
-        now, known = trio.current_time(), self._doors[door]
-        known.update(dict.fromkeys(keys, now + DOOR_LIFE_S))
-        if len(known) > SITES_PER_DOOR_MAX:
-            self._doors[door] = {key: until_s for key, until_s in known.items() if until_s > now}
+        now, subscribed = trio.current_time(), self._subscriptions[gateway]
+        subscribed.update(dict.fromkeys(keys, now + GATEWAY_SUBSCRIPTION_S))
+        if len(subscribed) > SITES_PER_GATEWAY_MAX:
+            self._subscriptions[gateway] = {key: until_s for key, until_s in subscribed.items() if until_s > now}
 
-    async def wait_until_settled(self, key: str, door: str, wait_s: float) -> SiteView:
+    async def wait_until_settled(self, key: str, gateway: str, wait_s: float) -> SiteView:
         """Return a site once it is awake or can't be, else its state after a while. Raises UnknownSite."""
-        view = self._machine.site(key, trio.current_time())
+        view = self._scheduler.site(key, trio.current_time())
         with trio.move_on_after(wait_s):
             while not view.settled:
-                await self._next_change(key, door)
-                view = self._machine.site(key, trio.current_time())
-        return view if view.settled else self._machine.site(key, trio.current_time())
+                await self._next_change(key, gateway)
+                view = self._scheduler.site(key, trio.current_time())
+        return view if view.settled else self._scheduler.site(key, trio.current_time())
 
-    async def _next_change(self, key: str, door: str) -> None:
+    async def _next_change(self, key: str, gateway: str) -> None:
         changed = trio.Event()
         waiters = self._waiters[key]
-        waiters[changed] = door
+        waiters[changed] = gateway
         try:
             await changed.wait()
         finally:

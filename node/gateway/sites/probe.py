@@ -7,8 +7,8 @@ import os
 
 import trio
 
-from node.base.http.connections import connected
-from node.containers.allocations.monitoring.probes import answered_status
+from node.base.http.connections import connect_to_ip
+from node.containers.allocations.monitoring.probes import request_status
 
 FIRST_PAUSE_S = 0.001
 PAUSE_GROWTH = 1.15
@@ -16,25 +16,25 @@ PAUSE_GROWTH = 1.15
 PAUSE_S_MAX = 0.25
 CONNECT_TIMEOUT_S = 0.25
 """The kernel repeats a packet sent before the container's link was up only after a second, so a new try is quicker."""
-ANSWER_TIMEOUT_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 
 
 async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -> str:
     """Return "" when the port takes connections (and answers a GET of `path`, if given), else why not after
     `ready_s`."""
-    pause_s, why = FIRST_PAUSE_S, ""
+    pause_s, reason = FIRST_PAUSE_S, ""
     with trio.move_on_after(ready_s if ready_s > 0 else math.inf):
-        while (why := await _tried(address, port, path)) != "":
+        while (reason := await _probe_once(address, port, path)) != "":
             await trio.sleep(pause_s)
             pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_S_MAX)
         return ""
-    return f"port {port} did not respond within {ready_s:g} s of the start: {why or 'no connection'}"
+    return f"port {port} did not respond within {ready_s:g} s of the start: {reason or 'no connection'}"
 
 
-async def _tried(address: str, port: int, path: str) -> str:
+async def _probe_once(address: str, port: int, path: str) -> str:
     try:
         with trio.fail_after(CONNECT_TIMEOUT_S):
-            stream = await connected(address, port)
+            stream = await connect_to_ip(address, port)
     except trio.TooSlowError:
         return "connection timed out"
     except OSError as error:
@@ -43,16 +43,16 @@ async def _tried(address: str, port: int, path: str) -> str:
         if not path:
             return ""
         try:
-            with trio.fail_after(ANSWER_TIMEOUT_S):
-                return await _got(stream, address, path)
+            with trio.fail_after(RESPONSE_TIMEOUT_S):
+                return await _check_http(stream, address, path)
         except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
             return f"GET {path} got no response"
 
 
-async def _got(stream: trio.SocketStream, address: str, path: str) -> str:
+async def _check_http(stream: trio.SocketStream, address: str, path: str) -> str:
     host = f"[{address}]" if ":" in address else address
     request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    status, _ = await answered_status(stream, request.encode())
+    status, _ = await request_status(stream, request.encode())
     if status is None:
         return f"GET {path} got a response that is not HTTP"
     return "" if status < 500 else f"GET {path} returned status {status}"

@@ -41,9 +41,9 @@ class UseReporter:
     """`call`: a node, a method, its payload and a timeout; NodeError if there is no answer."""
 
     def __init__(
-        self, keepers: Callable[[], list[str]], call: Callable[[str, str, bytes, float], Awaitable[bytes]]
+        self, controllers: Callable[[], list[str]], call: Callable[[str, str, bytes, float], Awaitable[bytes]]
     ) -> None:
-        self._keepers = keepers
+        self._controllers = controllers
         self._call = call
         self._uses: dict[tuple[str, str], _Use] = {}
         self._unsent: set[tuple[str, str]] = set()
@@ -59,59 +59,59 @@ class UseReporter:
             await self._send()
             await trio.sleep(SEND_INTERVAL_S)
 
-    def began(self, view: SiteView) -> None:
+    def request_started(self, view: SiteView) -> None:
         self._used(view).open[view.job] += 1
 
-    def ended(self, view: SiteView) -> None:
+    def request_finished(self, view: SiteView) -> None:
         connections = self._used(view).open
         connections[view.job] -= 1
         if connections[view.job] <= 0:
             del connections[view.job]
 
-    def answered(self, view: SiteView) -> None:
+    def address_given(self, view: SiteView) -> None:
         """A front end was told where the site is."""
         self._used(view).unseen = True
 
-    def is_open(self, key: str, keeper: str) -> bool:
-        use = self._uses.get((key, keeper))
+    def is_open(self, key: str, controller: str) -> bool:
+        use = self._uses.get((key, controller))
         return use is not None and bool(use.open)
 
     def _used(self, view: SiteView) -> _Use:
-        which = view.key, view.keeper
-        use = self._uses.get(which) or self._uses.setdefault(which, _Use())
+        use_key = view.key, view.keeper
+        use = self._uses.get(use_key) or self._uses.setdefault(use_key, _Use())
         use.used_s = trio.current_time()
-        self._unsent.add(which)
+        self._unsent.add(use_key)
         self._changed.set()
         return use
 
     async def _send(self) -> None:
         now = trio.current_time()
-        again = [each for each, use in self._uses.items() if use.open and now - use.sent_s > SITE_USE_REPEAT_S]
-        by_keeper: dict[str, list[str]] = defaultdict(list)
-        for key, keeper in self._unsent | set(again):
-            by_keeper[keeper].append(key)
+        repeated = [each for each, use in self._uses.items() if use.open and now - use.sent_s > SITE_USE_REPEAT_S]
+        by_controller: dict[str, list[str]] = defaultdict(list)
+        for key, controller in self._unsent | set(repeated):
+            by_controller[controller].append(key)
         self._unsent.clear()
         async with trio.open_nursery() as nursery:
-            for keeper, keys in by_keeper.items():
+            for controller, keys in by_controller.items():
                 for start in range(0, len(keys), calls.ENTRIES_MAX):
-                    nursery.start_soon(self._send_to, keeper, keys[start : start + calls.ENTRIES_MAX])
+                    nursery.start_soon(self._send_to, controller, keys[start : start + calls.ENTRIES_MAX])
 
-    async def _send_to(self, keeper: str, keys: list[str]) -> None:
+    async def _send_to(self, controller: str, keys: list[str]) -> None:
         now = trio.current_time()
         reports = []
         for key in keys:
-            use = self._uses[key, keeper]
+            use = self._uses[key, controller]
             use.sent_s = now
             age_s = 0.0 if use.open else now - use.used_s
             reports.append(UseReport(key, use.open.total(), age_s, 0.0, tuple(use.open), use.unseen))
         try:
-            await self._call(keeper, calls.USED, encode(reports), CALL_TIMEOUT_S)
+            await self._call(controller, calls.USED, encode(reports), CALL_TIMEOUT_S)
         except NodeError as error:
-            log.debug("cannot report site activity to a controller", keeper=keeper, why=str(error))
-            if keeper in self._keepers():
-                self._unsent.update((key, keeper) for key in keys)
+            log.debug("cannot report site activity to a controller", keeper=controller, why=str(error))
+            if controller in self._controllers():
+                self._unsent.update((key, controller) for key in keys)
                 self._changed.set()
                 return
         for key in keys:
-            if (key, keeper) not in self._unsent and not self._uses[key, keeper].open:
-                del self._uses[key, keeper]
+            if (key, controller) not in self._unsent and not self._uses[key, controller].open:
+                del self._uses[key, controller]

@@ -8,18 +8,18 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from node.base.host.preflight.checks import Finding, Severity, finding
-from node.ledger.etcd.client import EtcdError, EtcdGateway, text
+from node.ledger.etcd.client import EtcdClient, EtcdError, text
 
 VERSION_MIN = (3, 4, 17)
 MEMBERS_MIN = 3
 SPACE_BYTES = 1 << 30
-REVISIONS_KEPT = 50_000
+REVISIONS_MAX = 50_000
 ROUND_TRIP_S = 0.02
 ROUND_TRIPS = 5
 COMPACTION = "start every member with --auto-compaction-mode=periodic --auto-compaction-retention=1h"
 
 
-async def check_etcd(etcd: EtcdGateway, url: str, prefix: str) -> AsyncIterator[Finding]:
+async def check_etcd(etcd: EtcdClient, url: str, prefix: str) -> AsyncIterator[Finding]:
     """Look at one etcd; a finding for each thing that matters to ledgers. `prefix`: what its user may read."""
     key = text(f"{prefix.rstrip('/')}/".encode())
     try:
@@ -53,7 +53,7 @@ def _transport(url: str) -> Finding:
     return finding("etcd transport", parts.scheme, good, Severity.WARNING, meaning, fix)
 
 
-async def _members(etcd: EtcdGateway) -> Finding:
+async def _members(etcd: EtcdClient) -> Finding:
     try:
         count = len((await etcd.call("/v3/cluster/member/list", {})).get("members", ()))
     except EtcdError as error:
@@ -68,26 +68,28 @@ async def _members(etcd: EtcdGateway) -> Finding:
     return finding("etcd members", str(count), good, Severity.WARNING, meaning, fix)
 
 
-async def _alarms(etcd: EtcdGateway) -> Finding:
+async def _alarms(etcd: EtcdClient) -> Finding:
     try:
-        answer = await etcd.call("/v3/maintenance/alarm", {"action": "GET"})
+        response = await etcd.call("/v3/maintenance/alarm", {"action": "GET"})
     except EtcdError as error:
         return Finding("etcd alarms", Severity.NOTE, str(error))
-    names = sorted({str(each.get("alarm", "")) for each in answer.get("alarms", ())})
+    names = sorted({str(each.get("alarm", "")) for each in response.get("alarms", ())})
     meaning = "etcd rejects writes until the cause is fixed and the alarm is disarmed"
     fix = "etcdctl compact REVISION, etcdctl defrag, etcdctl alarm disarm"
     return finding("etcd alarms", ", ".join(names) or "none", not names, Severity.ERROR, meaning, fix)
 
 
-async def _history(etcd: EtcdGateway, key: str, revision: int, size_bytes: int) -> Finding:
+async def _history(etcd: EtcdClient, key: str, revision: int, size_bytes: int) -> Finding:
     """Whether the first revisions are still there, though there were many."""
-    whole = revision > REVISIONS_KEPT and await _has_revision(etcd, key, revision - REVISIONS_KEPT)
-    state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if whole else "")
+    uncompacted = revision > REVISIONS_MAX and await _has_revision(etcd, key, revision - REVISIONS_MAX)
+    state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if uncompacted else "")
     meaning = "etcd retains every version of every row until it runs out of space and rejects writes"
-    return finding("etcd history", state, not whole and size_bytes < SPACE_BYTES, Severity.WARNING, meaning, COMPACTION)
+    return finding(
+        "etcd history", state, not uncompacted and size_bytes < SPACE_BYTES, Severity.WARNING, meaning, COMPACTION
+    )
 
 
-async def _has_revision(etcd: EtcdGateway, key: str, revision: int) -> bool:
+async def _has_revision(etcd: EtcdClient, key: str, revision: int) -> bool:
     try:
         await etcd.call("/v3/kv/range", {"key": key, "revision": str(revision), "count_only": True})
     except EtcdError:
@@ -95,14 +97,14 @@ async def _has_revision(etcd: EtcdGateway, key: str, revision: int) -> bool:
     return True
 
 
-async def _round_trip(etcd: EtcdGateway, key: str) -> Finding:
+async def _round_trip(etcd: EtcdClient, key: str) -> Finding:
     """The best of a few reads that most members agree on: about what a commit costs without its sync."""
     best_s = 1e9
     try:
         for _ in range(ROUND_TRIPS):
-            began = time.monotonic()
+            started = time.monotonic()
             await etcd.call("/v3/kv/range", {"key": key, "count_only": True})
-            best_s = min(best_s, time.monotonic() - began)
+            best_s = min(best_s, time.monotonic() - started)
     except EtcdError as error:
         return Finding("etcd round trip", Severity.ERROR, str(error), "nodes cannot read their ledgers")
     meaning = "every submission and task start waits for several round trips"

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
-from node.base.http.trust import trusting
-from node.ledger.etcd.connection import Connections, GrpcError
+from node.base.http.trust import client_tls_context
+from node.ledger.etcd.connection import EtcdConnectionPool, GrpcError
 from node.ledger.protocol import LedgerError
 
 if TYPE_CHECKING:
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT_S = 5.0
 BAD_REQUEST = 3  # gRPC's INVALID_ARGUMENT; all codes: grpc.io/docs/guides/status-codes
-NOT_THIS_ONE = 9  # FAILED_PRECONDITION: a learner says so since etcd 3.6
-UNREACHED = 14
+FAILED_PRECONDITION = 9  # FAILED_PRECONDITION: a learner says so since etcd 3.6
+UNAVAILABLE = 14
 UNAUTHENTICATED = 16
-ABOUT_USERS = ("auth", "user name is empty")
+AUTH_ERROR_TEXTS = ("auth", "user name is empty")
 """Texts of etcd's errors about authentication, many of which it answers as bad requests."""
 
 TRANSACTION = "/v3/kv/txn"
-NO_USERS = "authentication is not enabled"
-LOG_INS_MAX = 3
+AUTH_DISABLED_TEXT = "authentication is not enabled"
+LOGINS_MAX = 3
 """For one call: each change of a user, whichever, ends all sessions."""
 
 Body = Mapping[str, Any]
@@ -42,7 +42,7 @@ _encode = msgspec.json.Encoder().encode
 class EtcdError(LedgerError):
     """etcd's answer is an error, or there was none: then the call may or may not have been carried out."""
 
-    def __init__(self, text: str, code: int = UNREACHED) -> None:
+    def __init__(self, text: str, code: int = UNAVAILABLE) -> None:
         super().__init__(text, code)
         self.text = text
         self.code = code
@@ -64,7 +64,7 @@ class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
     """Names an etcd that the cluster's hosts run themselves, whichever members it has just now."""
 
 
-class EtcdGateway:
+class EtcdClient:
     """A client of one etcd cluster: asks the member that answered last, and the others when it does not."""
 
     def __init__(self, access: EtcdAccess) -> None:
@@ -74,20 +74,20 @@ class EtcdGateway:
         """The token of the user's session; "" if etcd needs none."""
 
         self._tls = _tls(access), _tls(access)
-        self._connections = Connections(self._tls[0])
-        self._by_grpc: GrpcConnections | None = None
+        self._connections = EtcdConnectionPool(self._tls[0])
+        self._grpc: GrpcConnections | None = None
         """For transactions, which are many and large. Others' etcd may only be reached by its gateway."""
         if access.cluster:
             from node.ledger.etcd.grpc import GrpcConnections
 
-            self._by_grpc = GrpcConnections(self._tls[1])
+            self._grpc = GrpcConnections(self._tls[1])
 
     @property
     def cluster(self) -> str:
         """The `cluster` of its access."""
         return self._access.cluster
 
-    def follow(self, access: EtcdAccess) -> None:
+    def update_access(self, access: EtcdAccess) -> None:
         """Ask other members from now on, and use what certificates' files hold now. OSError."""
         self._access = access
         urls = [url.rstrip("/") for url in access.urls]
@@ -97,11 +97,11 @@ class EtcdGateway:
 
     async def call(self, path: str, body: Body) -> dict[str, Any]:
         """Carry out a call of the gateway; EtcdError when no member did, as far as is known."""
-        for _ in range(LOG_INS_MAX):
+        for _ in range(LOGINS_MAX):
             if self._access.user and self._token is None:
                 await self._log_in()
             try:
-                return await self._anywhere(path, body)
+                return await self._call_any_member(path, body)
             except EtcdError as error:
                 if not self._access.user or error.code != UNAUTHENTICATED:
                     raise
@@ -111,65 +111,67 @@ class EtcdGateway:
     async def close(self) -> None:
         """Give the connections back."""
         self._connections.close()
-        if self._by_grpc is not None:
-            self._by_grpc.close()
+        if self._grpc is not None:
+            self._grpc.close()
 
     async def _log_in(self) -> None:
         access = self._access
         try:
-            answer = await self._anywhere("/v3/auth/authenticate", {"name": access.user, "password": access.password})
+            response = await self._call_any_member(
+                "/v3/auth/authenticate", {"name": access.user, "password": access.password}
+            )
         except EtcdError as error:
-            if NO_USERS not in error.text:
+            if AUTH_DISABLED_TEXT not in error.text:
                 raise
-            answer = {}
-        self._token = str(answer.get("token", ""))
+            response = {}
+        self._token = str(response.get("token", ""))
 
-    async def _anywhere(self, path: str, body: Body) -> dict[str, Any]:
+    async def _call_any_member(self, path: str, body: Body) -> dict[str, Any]:
         """Ask one member after the other until one is reached. Callers see to it that a call may happen twice."""
         last = EtcdError("no etcd is configured")
         for _ in range(len(self._urls)):
             try:
-                return await self._ask(self._urls[0], path, body)
+                return await self._call_member(self._urls[0], path, body)
             except EtcdError as error:
-                if error.code not in (UNREACHED, NOT_THIS_ONE):
+                if error.code not in (UNAVAILABLE, FAILED_PRECONDITION):
                     raise
                 last = error
             self._urls.append(self._urls.pop(0))
         raise last
 
-    async def _ask(self, url: str, path: str, body: Body) -> dict[str, Any]:
+    async def _call_member(self, url: str, path: str, body: Body) -> dict[str, Any]:
         fields = {"authorization": self._token} if self._token else {}
         try:
             with trio.fail_after(REQUEST_TIMEOUT_S):
-                if self._by_grpc is not None and path == TRANSACTION:
-                    return await self._by_grpc.transact(url, body)
-                status, answer = await self._connections.post(url, path, _encode(body), fields)
-            document = msgspec.json.decode(answer)
+                if self._grpc is not None and path == TRANSACTION:
+                    return await self._grpc.transact(url, body)
+                status, response = await self._connections.post(url, path, _encode(body), fields)
+            document = msgspec.json.decode(response)
         except GrpcError as error:
             raise EtcdError(f"etcd at {url}: {error}", error.code) from error
         except (OSError, ValueError, trio.TooSlowError) as error:
-            why = "timed out" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
-            raise EtcdError(f"etcd at {url}: {why}") from error
+            reason = "timed out" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
+            raise EtcdError(f"etcd at {url}: {reason}") from error
         if status != 200 or not isinstance(document, dict) or "error" in document:
             raise _error_of(url, status, document)
         return document
 
 
 def _error_of(url: str, status: int, document: Any) -> EtcdError:
-    told = document if isinstance(document, dict) else {}
+    body = document if isinstance(document, dict) else {}
     # A stream's error, such as a keep-alive's, is one level deeper.
-    inner = told["error"] if isinstance(told.get("error"), dict) else told
+    inner = body["error"] if isinstance(body.get("error"), dict) else body
     text = inner.get("message") or inner.get("error") or f"status {status}"
-    code = inner.get("code", inner.get("grpc_code", UNREACHED))
-    if code == BAD_REQUEST and any(word in str(text) for word in ABOUT_USERS):
+    code = inner.get("code", inner.get("grpc_code", UNAVAILABLE))
+    if code == BAD_REQUEST and any(word in str(text) for word in AUTH_ERROR_TEXTS):
         code = UNAUTHENTICATED
-    return EtcdError(f"etcd at {url}: {text}", code if isinstance(code, int) else UNREACHED)
+    return EtcdError(f"etcd at {url}: {text}", code if isinstance(code, int) else UNAVAILABLE)
 
 
 def _tls(access: EtcdAccess) -> ssl.SSLContext | None:
     if not any(url.startswith("https:") for url in access.urls):
         return None
-    context = trusting(access.ca_file or None)
+    context = client_tls_context(access.ca_file or None)
     _load_certificates(context, access)
     return context
 
@@ -189,9 +191,9 @@ def text(data: bytes) -> str:
     return base64.b64encode(data).decode("ascii")
 
 
-def data(answer: Body, name: str) -> bytes:
+def data(response: Body, name: str) -> bytes:
     """Read a field of bytes; an empty one is left out of answers."""
-    return base64.b64decode(answer.get(name, ""))
+    return base64.b64decode(response.get(name, ""))
 
 
 def put(key: bytes, value: bytes, lease: str = "") -> Body:
@@ -217,15 +219,15 @@ def is_value(key: bytes, value: bytes | None) -> Body:
 
 
 async def transact(
-    etcd: EtcdGateway, conditions: Sequence[Body], then: Sequence[Body], otherwise: Sequence[Body] = ()
+    etcd: EtcdClient, conditions: Sequence[Body], then: Sequence[Body], otherwise: Sequence[Body] = ()
 ) -> tuple[bool, list[bytes | None]]:
     """Carry out one transaction; return whether the conditions held, and what its reads found (None: nothing)."""
-    answer = await etcd.call(
+    response = await etcd.call(
         TRANSACTION, {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
     )
     values: list[bytes | None] = []
-    for each in answer.get("responses", ()):
+    for each in response.get("responses", ()):
         if "response_range" in each:
             rows = each["response_range"].get("kvs", ())
             values.append(data(rows[0], "value") if rows else None)
-    return bool(answer.get("succeeded", False)), values
+    return bool(response.get("succeeded", False)), values

@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 import h11
 import trio
 
-from node.base.http.streams import BufferedStream, KeptStreams
-from node.base.http.trust import trusting
+from node.base.http.streams import BufferedStream, StreamPool
+from node.base.http.trust import client_tls_context
 
 READ_BYTES = 256 << 10
 PORTS = {"http": 80, "https": 443}
@@ -33,15 +33,15 @@ async def open_stream(url: str, tls: ssl.SSLContext | None) -> tuple[trio.Socket
     socket = await trio.open_tcp_stream(host, parts.port or PORTS[parts.scheme])
     if parts.scheme == "http":
         return socket, socket
-    context = tls or trusting()
+    context = tls or client_tls_context()
     return socket, trio.SSLStream(socket, context, server_hostname=host, https_compatible=True)
 
 
-class Connection(BufferedStream):
+class EtcdConnection(BufferedStream):
     """A connection to one member, for one call at a time."""
 
-    def __init__(self, below: trio.SocketStream, stream: trio.abc.Stream) -> None:
-        super().__init__(below, stream)
+    def __init__(self, socket: trio.SocketStream, stream: trio.abc.Stream) -> None:
+        super().__init__(socket, stream)
         self._http = h11.Connection(h11.CLIENT)
 
     async def post(self, target: str, body: bytes, fields: dict[str, str]) -> tuple[int, bytes]:
@@ -65,7 +65,7 @@ class Connection(BufferedStream):
             elif isinstance(event, h11.ConnectionClosed):
                 raise OSError("the connection closed without a response")
 
-    def renew(self) -> bool:
+    def prepare_reuse(self) -> bool:
         """Make ready for another call; False if the other side has closed it, or will."""
         if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
             return False
@@ -73,30 +73,30 @@ class Connection(BufferedStream):
         return True
 
 
-class Connections:
+class EtcdConnectionPool:
     """Connections to all members. `tls`: for those whose URL says https; None: what the host trusts."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._idle = KeptStreams[str, Connection]()
+        self._idle = StreamPool[str, EtcdConnection]()
 
     async def post(self, url: str, path: str, body: bytes, fields: dict[str, str]) -> tuple[int, bytes]:
         """Send a body to the member at `url`; return status and answer. OSError, with what went wrong."""
         connection = self._idle.take(url)
         try:
-            connection = connection or Connection(*await open_stream(url, self._tls))
-            answer = await connection.post(path, body, fields)
+            connection = connection or EtcdConnection(*await open_stream(url, self._tls))
+            response = await connection.post(path, body, fields)
         except BaseException as error:
             if connection is not None:
                 connection.close()
             if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | h11.ProtocolError):
                 raise OSError(str(error.__cause__ or error) or type(error).__name__) from error
             raise
-        if connection.renew():
-            self._idle.keep(url, connection)
+        if connection.prepare_reuse():
+            self._idle.put(url, connection)
         else:
             connection.close()
-        return answer
+        return response
 
     def close(self) -> None:
         """End all that wait for a call."""

@@ -17,7 +17,7 @@ import h2.events
 import trio
 from h2.exceptions import ProtocolError
 
-from node.base.http.streams import BufferedStream, KeptStreams
+from node.base.http.streams import BufferedStream, StreamPool
 from node.ledger.etcd.connection import GrpcError, open_stream
 
 READ_BYTES = 256 << 10
@@ -37,8 +37,8 @@ TARGETS = {"CREATE": 1, "VALUE": 3}
 class GrpcConnection(BufferedStream):
     """A connection to one member, for one call at a time."""
 
-    def __init__(self, below: trio.SocketStream, stream: trio.abc.Stream) -> None:
-        super().__init__(below, stream)
+    def __init__(self, socket: trio.SocketStream, stream: trio.abc.Stream) -> None:
+        super().__init__(socket, stream)
         self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self._http.initiate_connection()
         self._http.increment_flow_control_window(1 << 30)
@@ -50,12 +50,12 @@ class GrpcConnection(BufferedStream):
         http.send_headers(stream, HEAD)
         message = _request(body)
         unsent = memoryview(b"\0" + len(message).to_bytes(4) + message)
-        answer = bytearray()
+        response = bytearray()
         status: dict[str, str] = {}
         while True:
-            while unsent and (room := min(http.local_flow_control_window(stream), http.max_outbound_frame_size)):
-                http.send_data(stream, bytes(unsent[:room]), end_stream=len(unsent) <= room)
-                unsent = unsent[room:]
+            while unsent and (window := min(http.local_flow_control_window(stream), http.max_outbound_frame_size)):
+                http.send_data(stream, bytes(unsent[:window]), end_stream=len(unsent) <= window)
+                unsent = unsent[window:]
             if to_send := http.data_to_send():
                 await self.stream.send_all(to_send)
             received = await self.stream.receive_some(READ_BYTES)
@@ -63,7 +63,7 @@ class GrpcConnection(BufferedStream):
                 raise OSError("the connection closed without a response")
             for event in http.receive_data(bytes(received)):
                 if isinstance(event, h2.events.DataReceived):
-                    answer += event.data
+                    response += event.data
                     http.acknowledge_received_data(event.flow_controlled_length, stream)
                 elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                     status |= {str(name): str(value) for name, value in event.headers}
@@ -72,9 +72,9 @@ class GrpcConnection(BufferedStream):
                 elif isinstance(event, h2.events.StreamEnded):
                     if (code := int(status.get("grpc-status", "2"))) != 0:
                         raise GrpcError(status.get("grpc-message", "no reason given"), code)
-                    return _answer(bytes(answer[5:]))
+                    return _decode_response(bytes(response[5:]))
 
-    def quiet(self) -> bool:
+    def is_reusable(self) -> bool:
         """By HTTP/2 a good connection may have things to say between calls."""
         return True
 
@@ -87,20 +87,20 @@ class GrpcConnections:
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
         self._tls = tls
-        self._idle = KeptStreams[str, GrpcConnection]()
+        self._idle = StreamPool[str, GrpcConnection]()
 
     async def transact(self, url: str, body: Mapping[str, Any]) -> dict[str, Any]:
         """Carry out a transaction at the member at `url`. GrpcError; OSError, with what went wrong."""
         connection = self._idle.take(url) or GrpcConnection(*await open_stream(url, self._tls))
         try:
-            answer = await connection.transact(body)
+            response = await connection.transact(body)
         except BaseException as error:
             connection.close()
             if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | ProtocolError):
                 raise OSError(str(error.__cause__ or error) or type(error).__name__) from error
             raise
-        self._idle.keep(url, connection)
-        return answer
+        self._idle.put(url, connection)
+        return response
 
     def close(self) -> None:
         """End all that wait for a call."""
@@ -138,46 +138,46 @@ def _request(body: Mapping[str, Any]) -> bytes:
 
 def _condition(body: Mapping[str, Any]) -> bytes:
     """`EQUAL` and a revision of 0 are what a field that is left out says; but the revision names the target."""
-    of = _field(2, TARGETS[body["target"]]) + _field(3, _text(body, "key"))
-    return of + (_field(7, _text(body, "value")) if body["target"] == "VALUE" else _field(5, 0))
+    target = _field(2, TARGETS[body["target"]]) + _field(3, _text(body, "key"))
+    return target + (_field(7, _text(body, "value")) if body["target"] == "VALUE" else _field(5, 0))
 
 
 def _operation(body: Mapping[str, Any]) -> bytes:
-    ((kind, asked),) = body.items()
-    key = _field(1, _text(asked, "key"))
+    ((kind, operation),) = body.items()
+    key = _field(1, _text(operation, "key"))
     if kind == "requestPut":
-        lease = _field(3, int(asked["lease"])) if "lease" in asked else b""
-        return _field(PUT, key + _field(2, _text(asked, "value")) + lease)
-    end = _field(2, _text(asked, "range_end")) if "range_end" in asked else b""
+        lease = _field(3, int(operation["lease"])) if "lease" in operation else b""
+        return _field(PUT, key + _field(2, _text(operation, "value")) + lease)
+    end = _field(2, _text(operation, "range_end")) if "range_end" in operation else b""
     return _field(DELETE if kind == "requestDeleteRange" else RANGE, key + end)
 
 
 def _read(message: bytes) -> Iterator[tuple[int, int | bytes]]:
     """Yield the fields of a message."""
-    at = 0
+    offset = 0
 
     def varint() -> int:
-        nonlocal at
+        nonlocal offset
         value = shift = 0
         while True:
-            byte = message[at]
-            at += 1
+            byte = message[offset]
+            offset += 1
             value |= (byte & 127) << shift
             shift += 7
             if byte < 128:
                 return value
 
-    while at < len(message):
+    while offset < len(message):
         tag = varint()
         if tag & 7 == VARINT:
             yield tag >> 3, varint()
         else:
             length = varint()
-            at += length
-            yield tag >> 3, message[at - length : at]
+            offset += length
+            yield tag >> 3, message[offset - length : offset]
 
 
-def _answer(message: bytes) -> dict[str, Any]:
+def _decode_response(message: bytes) -> dict[str, Any]:
     fields = list(_read(message))
     operations = [_read(value) for number, value in fields if number == 3 and isinstance(value, bytes)]
     return {"succeeded": (2, 1) in fields, "responses": [_result(*next(each)) for each in operations]}

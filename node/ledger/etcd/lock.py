@@ -20,15 +20,15 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.ledger.etcd.client import Body, EtcdError, EtcdGateway, get, is_value, put, transact
+from node.ledger.etcd.client import Body, EtcdClient, EtcdError, get, is_value, put, transact
 from node.ledger.protocol import LedgerError, LedgerLocked, LedgerTaken
 
 LEASE_S = 20.0
 RENEWALS_PER_LEASE = 4
-SURE_SHARE = 0.9
+SAFE_FRACTION = 0.9
 """How much of a lease a holder relies on: clocks differ in pace, by far less."""
 POLL_S = 0.5
-PATIENCE_S = 30.0
+ACQUIRE_TIMEOUT_S = 30.0
 
 log = logs.get("ledger")
 
@@ -59,7 +59,7 @@ def read_holder(stored: bytes | None) -> Holder | None:
         ) from None
 
 
-class Instance:
+class AgentLockFile:
     """This agent on this data directory: one at a time, and the next one knows what the last one called itself."""
 
     def __init__(self, path: Path) -> None:
@@ -70,10 +70,10 @@ class Instance:
         except OSError:
             os.close(self._fd)
             raise LedgerLocked(f"Cannot lock {path}: another agent is using this data directory.") from None
-        self.before = os.pread(self._fd, 200, 0).decode("ascii", "replace").strip()
+        self.previous_token = os.pread(self._fd, 200, 0).decode("ascii", "replace").strip()
         self.token = secrets.token_hex(16)
 
-    def remember(self) -> None:
+    def save_token(self) -> None:
         """Let the next agent on this directory know that it replaces this one."""
         os.pwrite(self._fd, f"{self.token}\n".encode(), 0)
         os.fsync(self._fd)
@@ -88,7 +88,7 @@ class Instance:
 class RecordLock:
     """The holding of one home's record, made by `take`."""
 
-    def __init__(self, etcd: EtcdGateway, prefix: str, holder: Holder, lease_s: float = LEASE_S) -> None:
+    def __init__(self, etcd: EtcdClient, prefix: str, holder: Holder, lease_s: float = LEASE_S) -> None:
         self._etcd = etcd
         self._lease_s = lease_s
         self._wanted_key = f"{prefix}wanted".encode()
@@ -106,34 +106,34 @@ class RecordLock:
         return is_value(self._holder_key, self.stored)
 
     @property
-    def question(self) -> Body:
+    def read_operation(self) -> Body:
         """Reads the record's holder."""
         return get(self._holder_key)
 
-    async def take(self, before: str = "", patience_s: float = PATIENCE_S) -> None:
+    async def acquire(self, previous_token: str = "", timeout_s: float = ACQUIRE_TIMEOUT_S) -> None:
         """Become the holder, at once after an agent of this token (dead for sure), else when nobody is alive.
 
         LedgerLocked if another agent stays alive for that long; EtcdError.
         """
-        deadline = trio.current_time() + patience_s
-        told = False
+        deadline = trio.current_time() + timeout_s
+        logged = False
         while True:
-            stored, alive = await self._look()
-            living = read_holder(alive)
-            if living is None or living.token == before:
+            stored, alive = await self._read_keys()
+            live_holder = read_holder(alive)
+            if live_holder is None or live_holder.token == previous_token:
                 if await self._replace(stored, alive):
                     return
                 continue
             if trio.current_time() >= deadline:
-                raise LedgerLocked(f"This node's ledger in etcd is locked by an agent on {living.node}. {_ADVICE}")
-            if not told:
-                log.info("another agent holds the ledger; waiting for its lease to expire", node=living.node)
-                told = True
-                if living.stand_in and not self._holder.stand_in:
-                    await self._ask_back(patience_s)
+                raise LedgerLocked(f"This node's ledger in etcd is locked by an agent on {live_holder.node}. {_ADVICE}")
+            if not logged:
+                log.info("another agent holds the ledger; waiting for its lease to expire", node=live_holder.node)
+                logged = True
+                if live_holder.stand_in and not self._holder.stand_in:
+                    await self._request_handback(timeout_s)
             await trio.sleep(POLL_S)
 
-    async def keep(self, note: Callable[[str], None], is_away: Callable[[], bool]) -> None:
+    async def renew_forever(self, set_error: Callable[[str], None], has_error: Callable[[], bool]) -> None:
         """Renew the lease until cancelled, or the home is back that this agent stands in for; LedgerTaken when another
         agent is the holder. `note` is told why nothing can be written, and "" when something could.
 
@@ -142,16 +142,16 @@ class RecordLock:
         while True:
             await trio.sleep(self._lease_s / RENEWALS_PER_LEASE)
             try:
-                if not await self._renewed():
-                    await self._show_again()
-                elif is_away():
-                    await self._show()
-                if self._holder.stand_in and await self._is_wanted():
+                if not await self._renew():
+                    await self._restore_lease()
+                elif has_error():
+                    await self._put_alive()
+                if self._holder.stand_in and await self._is_handback_requested():
                     return
             except EtcdError as error:
-                note(str(error))
+                set_error(str(error))
             else:
-                note("")
+                set_error("")
 
     async def release(self) -> None:
         """Say at once that nobody is alive. EtcdError."""
@@ -159,13 +159,13 @@ class RecordLock:
             lease, self._lease = self._lease, ""
             await self._etcd.call("/v3/lease/revoke", {"ID": lease})
 
-    async def _look(self) -> tuple[bytes | None, bytes | None]:
+    async def _read_keys(self) -> tuple[bytes | None, bytes | None]:
         _, (stored, alive) = await transact(self._etcd, [], [get(self._holder_key), get(self._alive_key)])
         return stored, alive
 
     async def _replace(self, stored: bytes | None, alive: bytes | None) -> bool:
-        asked_s = trio.current_time()
-        lease = await self._granted(self._lease_s)
+        requested_s = trio.current_time()
+        lease = await self._grant_lease(self._lease_s)
         done, _ = await transact(
             self._etcd,
             [is_value(self._holder_key, stored), is_value(self._alive_key, alive)],
@@ -173,55 +173,55 @@ class RecordLock:
         )
         if not done:
             # Also when an answer was lost and the request came twice.
-            done = await self._look() == (self.stored, self.stored)
+            done = await self._read_keys() == (self.stored, self.stored)
         if done:
-            self._lasts_from(asked_s)
+            self._record_renewal(requested_s)
         return done
 
-    async def _granted(self, lasts_s: float) -> str:
+    async def _grant_lease(self, ttl_s: float) -> str:
         await self.release()
-        self._lease = str((await self._etcd.call("/v3/lease/grant", {"TTL": str(ceil(lasts_s))}))["ID"])
+        self._lease = str((await self._etcd.call("/v3/lease/grant", {"TTL": str(ceil(ttl_s))}))["ID"])
         return self._lease
 
-    async def _ask_back(self, patience_s: float) -> None:
-        lease = await self._granted(max(patience_s, self._lease_s))
+    async def _request_handback(self, timeout_s: float) -> None:
+        lease = await self._grant_lease(max(timeout_s, self._lease_s))
         await transact(self._etcd, [], [put(self._wanted_key, b"", lease)])
 
-    async def _is_wanted(self) -> bool:
+    async def _is_handback_requested(self) -> bool:
         _, (wanted,) = await transact(self._etcd, [], [get(self._wanted_key)])
         return wanted is not None
 
-    async def _renewed(self) -> bool:
+    async def _renew(self) -> bool:
         if not self._lease:
             return False
-        asked_s = trio.current_time()
-        answer = await self._etcd.call("/v3/lease/keepalive", {"ID": self._lease})
-        renewed = int(answer.get("result", {}).get("TTL", "0")) > 0
+        requested_s = trio.current_time()
+        response = await self._etcd.call("/v3/lease/keepalive", {"ID": self._lease})
+        renewed = int(response.get("result", {}).get("TTL", "0")) > 0
         if renewed:
-            self._lasts_from(asked_s)
+            self._record_renewal(requested_s)
         return renewed
 
-    def _lasts_from(self, asked_s: float) -> None:
+    def _record_renewal(self, requested_s: float) -> None:
         """A lease was granted or renewed after this moment."""
-        self.until_s = asked_s + self._lease_s * SURE_SHARE
+        self.until_s = requested_s + self._lease_s * SAFE_FRACTION
 
-    async def _show_again(self) -> None:
+    async def _restore_lease(self) -> None:
         """The lease ran out, etcd being out of reach for long."""
         self._lease = ""
-        asked_s = trio.current_time()
-        await self._granted(self._lease_s)
-        await self._show()
-        self._lasts_from(asked_s)
+        requested_s = trio.current_time()
+        await self._grant_lease(self._lease_s)
+        await self._put_alive()
+        self._record_renewal(requested_s)
 
-    async def _show(self) -> None:
+    async def _put_alive(self) -> None:
         """Write that this agent is alive, for as long as its lease lasts."""
         alive = put(self._alive_key, self.stored, self._lease)
-        done, values = await transact(self._etcd, [self.condition], [alive], [self.question])
+        done, values = await transact(self._etcd, [self.condition], [alive], [self.read_operation])
         if not done:
-            raise taken_by(values[0])
+            raise taken_error(values[0])
 
 
-def taken_by(stored: bytes | None) -> LedgerTaken:
+def taken_error(stored: bytes | None) -> LedgerTaken:
     """Return the error that names the record's present holder."""
     other = read_holder(stored)
     holder = f"an agent on {other.node}" if other else "nobody"

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from node.ledger.etcd.client import EtcdGateway, data, get, text, transact
-from node.ledger.etcd.transactions import PARTED, WHOLE, read_part_key, read_row_key
+from node.ledger.etcd.client import EtcdClient, data, get, text, transact
+from node.ledger.etcd.transactions import SPLIT, WHOLE, read_part_key, read_row_key
 from node.ledger.protocol import Content, LedgerCorrupt
 
 PAGE_ROWS_MAX = 1_024
@@ -42,13 +42,13 @@ def read_tail(stored: bytes) -> Tail:
     return Tail(sequence, pending, stored.endswith(_COPY))
 
 
-async def read_record(etcd: EtcdGateway, prefix: str) -> Content | None:
+async def read_record(etcd: EtcdClient, prefix: str) -> Content | None:
     """Return a home's record as it is now, without taking it; None if it is not there. EtcdError, LedgerCorrupt."""
     _, (stored,) = await transact(etcd, [], [get(f"{prefix}tail".encode())])
     return None if stored is None or read_tail(stored).copy else (await read_rows(etcd, prefix))[0]
 
 
-async def read_rows(etcd: EtcdGateway, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
+async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
     """Return all rows below a home's prefix, and which of them are in parts. EtcdError, LedgerCorrupt."""
     tables: dict[str, dict[str, bytes]] = {}
     parts: dict[tuple[str, str], list[bytes]] = {}
@@ -57,35 +57,35 @@ async def read_rows(etcd: EtcdGateway, prefix: str) -> tuple[Content, set[tuple[
             parts.setdefault(read_part_key(name), []).append(stored)
         elif name.startswith(b"rows/"):
             table, key = read_row_key(name)
-            tables.setdefault(table, {})[key] = _whole(name, stored, parts.get((table, key), []))
+            tables.setdefault(table, {})[key] = _assemble_value(name, stored, parts.get((table, key), []))
     return tables, set(parts)
 
 
-async def scan(etcd: EtcdGateway, home: str, folder: str, last: str = "") -> list[tuple[bytes, bytes]]:
+async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> list[tuple[bytes, bytes]]:
     """Return all keys below a folder of a home's, or from there to the `last` one, without the home's prefix, as they
     were at one moment. EtcdError.
     """
     prefix = home.encode()
-    key, end = prefix + folder.encode(), prefix + (last or folder)[:-1].encode() + b"0"
+    key, end = prefix + directory.encode(), prefix + (last or directory)[:-1].encode() + b"0"
     pairs: list[tuple[bytes, bytes]] = []
     revision, rows = "0", 8
     while True:
-        answer = await etcd.call(
+        response = await etcd.call(
             "/v3/kv/range", {"key": text(key), "range_end": text(end), "limit": str(rows), "revision": revision}
         )
-        page = [(data(each, "key"), data(each, "value")) for each in answer.get("kvs", ())]
+        page = [(data(each, "key"), data(each, "value")) for each in response.get("kvs", ())]
         pairs += [(name.removeprefix(prefix), value) for name, value in page]
-        if not answer.get("more", False):
+        if not response.get("more", False):
             return pairs
-        revision, key = answer["header"]["revision"], page[-1][0] + b"\0"
+        revision, key = response["header"]["revision"], page[-1][0] + b"\0"
         size_bytes = sum(len(value) for _, value in page)
         rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
 
 
-def _whole(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
+def _assemble_value(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
     kind, rest = stored[:1], stored[1:]
     if kind == WHOLE:
         return rest
-    if kind != PARTED or rest != b"%d" % len(parts):
+    if kind != SPLIT or rest != b"%d" % len(parts):
         raise LedgerCorrupt(f"Cannot read row {name.decode(errors='replace')} of the ledger in etcd.")
     return b"".join(parts)

@@ -19,7 +19,7 @@ BYTES_MAX = 1 << 20
 """etcd's own is 1.5 MiB by default (--max-request-bytes)."""
 PART_BYTES = 512 << 10
 
-WHOLE, PARTED = b"\x00", b"\x01"
+WHOLE, SPLIT = b"\x00", b"\x01"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[str, str, bytes | None]]).decode
 
@@ -68,7 +68,7 @@ def read_part_key(name: bytes) -> tuple[str, str]:
     return read_row_key(name.rpartition(b"\0")[0])
 
 
-def groups(changes: Sequence[Change], parted: set[tuple[str, str]]) -> list[list[Write]]:
+def plan_transactions(changes: Sequence[Change], split_rows: set[tuple[str, str]]) -> list[list[Write]]:
     """Return the writes of these changes, in batches that fit a transaction each, to be made in this order.
 
     `parted` has the rows that are in parts by now; it is brought up to date.
@@ -76,7 +76,7 @@ def groups(changes: Sequence[Change], parted: set[tuple[str, str]]) -> list[list
     batches: list[list[Write]] = [[]]
     size_bytes = 0
     for change in changes:
-        for together in _writes(change, parted):
+        for together in _writes(change, split_rows):
             more = sum(write.size_bytes for write in together)
             if batches[-1] and (size_bytes + more > BYTES_MAX or len(batches[-1]) + len(together) > OPERATIONS_MAX):
                 batches.append([])
@@ -86,20 +86,20 @@ def groups(changes: Sequence[Change], parted: set[tuple[str, str]]) -> list[list
     return batches if batches[-1] else batches[:-1]
 
 
-def _writes(change: Change, parted: set[tuple[str, str]]) -> list[list[Write]]:
+def _writes(change: Change, split_rows: set[tuple[str, str]]) -> list[list[Write]]:
     """Return the writes of one change: those of an inner list go together, those of different ones need not."""
     row = (change.table, change.key)
     name = row_key(*row)
     pieces = _pieces(change.value) if isinstance(change, Put) and len(change.value) > PART_BYTES else []
-    clear = [Write(part_key(*row, len(pieces)), end=parts_end(*row))] if row in parted else []
-    parted.discard(row)
+    clear = [Write(part_key(*row, len(pieces)), end=parts_end(*row))] if row in split_rows else []
+    split_rows.discard(row)
     if isinstance(change, Delete):
         return [[Write(name), *clear]]
     if not pieces:
         return [[Write(name, WHOLE + change.value), *clear]]
-    parted.add(row)
+    split_rows.add(row)
     parts = [[Write(part_key(*row, number), piece)] for number, piece in enumerate(pieces)]
-    return [*parts, [Write(name, PARTED + str(len(pieces)).encode()), *clear]]
+    return [*parts, [Write(name, SPLIT + str(len(pieces)).encode()), *clear]]
 
 
 def _pieces(value: bytes) -> list[bytes]:

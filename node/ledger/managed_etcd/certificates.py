@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from node.base.host.durable_file import write_durably
-from node.ledger.managed_etcd.ledger_location import AUTHORITIES, OWN
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
 
 PEM = serialization.Encoding.PEM
 CURVE = ec.SECP256R1()
@@ -29,7 +29,7 @@ FROM, UNTIL = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (2
 """Hosts' clocks differ; what ends a certificate is the end of its key."""
 
 
-def write_certificates(folder: Path, keys: Sequence[bytes], address: str) -> bool:
+def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> bool:
     """Bring what this node shows and whom it trusts up to date; return whether that was needed. Blocks; OSError.
 
     `keys`: the cluster's, the one that seals first; `address`: where others reach this node. The node's own certificate
@@ -37,17 +37,17 @@ def write_certificates(folder: Path, keys: Sequence[bytes], address: str) -> boo
     """
     authorities = [_authority(key) for key in keys]
     names = {_name(each) for each in authorities}
-    own = _read(folder / OWN)
-    if {each.subject for each in _read(folder / AUTHORITIES)} == names and own:
+    node_certificates = _read(directory / NODE_CERTIFICATE)
+    if {each.subject for each in _read(directory / AUTHORITIES)} == names and node_certificates:
         return False
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not any(each.issuer in names for each in own):
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not any(each.issuer in names for each in node_certificates):
         key = ec.generate_private_key(CURVE)
-        shown = _certificate(key, authorities[0], address).public_bytes(PEM)
+        certificate = _certificate(key, authorities[0], address).public_bytes(PEM)
         secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        write_durably(folder / OWN, shown + secret, mode=0o600)
+        write_durably(directory / NODE_CERTIFICATE, certificate + secret, mode=0o600)
     trusted = b"".join(_certificate(each, each, None).public_bytes(PEM) for each in authorities)
-    write_durably(folder / AUTHORITIES, trusted, mode=0o600)
+    write_durably(directory / AUTHORITIES, trusted, mode=0o600)
     return True
 
 
@@ -59,15 +59,15 @@ def _read(path: Path) -> list[x509.Certificate]:
 
 
 def _authority(key: bytes) -> ec.EllipticCurvePrivateKey:
-    drawn = HKDF(hashes.SHA256(), 48, salt=None, info=b"fofoca etcd authority").derive(key)
-    return ec.derive_private_key(int.from_bytes(drawn, "big") % (ORDER - 1) + 1, CURVE)
+    seed = HKDF(hashes.SHA256(), 48, salt=None, info=b"fofoca etcd authority").derive(key)
+    return ec.derive_private_key(int.from_bytes(seed, "big") % (ORDER - 1) + 1, CURVE)
 
 
 def _certificate(
     subject: ec.EllipticCurvePrivateKey, issuer: ec.EllipticCurvePrivateKey, address: str | None
 ) -> x509.Certificate:
     """Return a node's certificate, or without an address an authority's own."""
-    made = (
+    builder = (
         x509.CertificateBuilder()
         .subject_name(_name(subject))
         .issuer_name(_name(issuer))
@@ -78,11 +78,11 @@ def _certificate(
         .add_extension(x509.BasicConstraints(ca=address is None, path_length=None), critical=True)
     )
     if address is not None:
-        places = [x509.IPAddress(ipaddress.ip_address(each)) for each in {address, "127.0.0.1"}]
+        addresses = [x509.IPAddress(ipaddress.ip_address(each)) for each in {address, "127.0.0.1"}]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        made = made.add_extension(x509.SubjectAlternativeName(places), critical=False)
-        made = made.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-    return made.sign(issuer, hashes.SHA256())
+        builder = builder.add_extension(x509.SubjectAlternativeName(addresses), critical=False)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+    return builder.sign(issuer, hashes.SHA256())
 
 
 def _name(key: ec.EllipticCurvePrivateKey) -> x509.Name:

@@ -21,9 +21,9 @@ from node.base import logs
 from node.base.config.sections import join_address
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
-from node.base.host.process_tree import beginning_with
+from node.base.host.process_tree import find_by_command_prefix
 from node.base.host.set_aside import set_aside
-from node.ledger.managed_etcd.ledger_location import AUTHORITIES, OWN, Place
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, LedgerLocation
 
 STOP_S = 10.0
 POLL_S = 0.05
@@ -55,7 +55,7 @@ UNKNOWN_ID = "unknown"
 log = logs.get("protection")
 
 
-class Membership(msgspec.Struct, frozen=True):
+class EtcdMembership(msgspec.Struct, frozen=True):
     """What a member is told when it begins: the etcd's id, and all its members' URLs, by host. `version`: of the place
     that it serves. `id`: as etcd lists it; "" for one that founds it together with all others.
     """
@@ -69,12 +69,12 @@ class Membership(msgspec.Struct, frozen=True):
 class EtcdProcess:
     """The member on this host, if there is one. Its methods block."""
 
-    def __init__(self, folder: Path, node: str, address: str, listen: str, port: int) -> None:
+    def __init__(self, directory: Path, node: str, address: str, listen: str, port: int) -> None:
         """`address`: what others reach this host at; `port`: for clients, and the next one for members."""
-        self._folder = folder
-        self._data = folder / "data"
-        self._told = folder / "member"
-        self._log = folder / "log"
+        self._directory = directory
+        self._data = directory / "data"
+        self._membership_file = directory / "member"
+        self._log = directory / "log"
         self._node = node
         self._listen, self._port = listen, port
         self._lock = threading.RLock()
@@ -87,40 +87,40 @@ class EtcdProcess:
         path = shutil.which("etcd", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/bin:/usr/bin")
         return os.path.realpath(path) if path else None
 
-    def membership(self) -> Membership | None:
+    def membership(self) -> EtcdMembership | None:
         """Return the stored membership, or None if the file is missing or damaged. See `repair` for those cases."""
         try:
-            return msgspec.json.decode(self._told.read_bytes(), type=Membership)
+            return msgspec.json.decode(self._membership_file.read_bytes(), type=EtcdMembership)
         except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
             return None
 
-    def repair(self, place: Place) -> None:
+    def repair(self, place: LedgerLocation) -> None:
         """Handle a damaged or missing membership file. Raises OSError.
 
         If `place` lists this node as a member and the data exists, the file is rebuilt. That is sufficient because etcd
         reads its peers from its own data. Otherwise the remaining files are moved aside.
         """
         with self._lock:
-            if self.membership() is not None or not (self._told.exists() or self._data.exists()):
+            if self.membership() is not None or not (self._membership_file.exists() or self._data.exists()):
                 return
-            set_aside(self._told, "the etcd membership file is damaged")
+            set_aside(self._membership_file, "the etcd membership file is damaged")
             if place.etcd and self._node in dict(place.members) and any(self._data.glob("member/wal/*.wal")):
-                rebuilt = Membership(place.etcd, place.version, {self._node: self.peer_url}, UNKNOWN_ID)
-                write_durably(self._told, msgspec.json.encode(rebuilt), 0o600)
-                log.warning("rebuilt the damaged or missing etcd membership file", path=str(self._told))
+                rebuilt = EtcdMembership(place.etcd, place.version, {self._node: self.peer_url}, UNKNOWN_ID)
+                write_durably(self._membership_file, msgspec.json.encode(rebuilt), 0o600)
+                log.warning("rebuilt the damaged or missing etcd membership file", path=str(self._membership_file))
             else:
-                self.end()
+                self.remove()
 
-    def begin(self, membership: Membership) -> None:
+    def join(self, membership: EtcdMembership) -> None:
         """Start this member. The data of a different, earlier membership is moved aside. Raises OSError."""
         with self._lock:
             former = self.membership()
             if former is None or (former.etcd, former.id) != (membership.etcd, membership.id):
-                self.end()
-                write_durably(self._told, msgspec.json.encode(membership), 0o600)
-            self.keep_running()
+                self.remove()
+                write_durably(self._membership_file, msgspec.json.encode(membership), 0o600)
+            self.ensure_running()
 
-    def keep_running(self) -> None:
+    def ensure_running(self) -> None:
         """Start the process if it should run and does not. OSError, NodeError."""
         with self._lock:
             membership = self.membership()
@@ -132,9 +132,9 @@ class EtcdProcess:
         """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
         with self._lock:
             self.stop()
-            self.keep_running()
+            self.ensure_running()
 
-    def go_on_alone(self) -> None:
+    def force_new_cluster(self) -> None:
         """Restart etcd as a cluster of one member, with its current data. Raises OSError or NodeError."""
         with self._lock:
             membership = self.membership()
@@ -143,13 +143,13 @@ class EtcdProcess:
             self.stop()
             self._start(membership, "--force-new-cluster")
 
-    def _start(self, membership: Membership, *more: str) -> None:
+    def _start(self, membership: EtcdMembership, *extra_arguments: str) -> None:
         program = self.program()
         if program is None:
             raise NodeError("etcd is no longer installed on this host. On Debian, run `apt-get install etcd-server`.")
         with self._log.open("ab") as output:
             self._process = subprocess.Popen(
-                [program, *self._arguments(membership), *more],
+                [program, *self._arguments(membership), *extra_arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -158,10 +158,10 @@ class EtcdProcess:
                 env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # version 3.4 wants to hear it there
             )
 
-    def end(self) -> None:
+    def remove(self) -> None:
         """Stop being a member. The data is moved aside, because it may be the last copy. Raises OSError."""
         with self._lock:
-            self._told.unlink(missing_ok=True)
+            self._membership_file.unlink(missing_ok=True)
             self.stop()
             set_aside(self._data, "this host is no longer a member of that etcd cluster")
 
@@ -169,13 +169,14 @@ class EtcdProcess:
         if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:
             self._log.unlink()
 
-    def _arguments(self, membership: Membership) -> list[str]:
-        trusted, own = self._folder / AUTHORITIES, self._folder / OWN
+    def _arguments(self, membership: EtcdMembership) -> list[str]:
+        trusted, certificate = self._directory / AUTHORITIES, self._directory / NODE_CERTIFICATE
         listen = [f"https://{join_address(self._listen, port)}" for port in (self._port, self._port + 1)]
         certificates = [f"--{peer}{option}={path}" for peer in ("", "peer-") for option, path in
-                        (("trusted-ca-file", trusted), ("cert-file", own), ("key-file", own))]  # fmt: skip
+                        (("trusted-ca-file", trusted), ("cert-file", certificate), ("key-file",
+                            certificate))]  # fmt: skip
         return [
-            self._first_word,
+            self._data_dir_argument,
             f"--name={self._node}",
             f"--listen-client-urls={listen[0]}",
             f"--advertise-client-urls={self.client_url}",
@@ -189,23 +190,23 @@ class EtcdProcess:
         ]
 
     @property
-    def _first_word(self) -> str:
+    def _data_dir_argument(self) -> str:
         return f"--data-dir={self._data}"
 
     def _pids(self) -> list[int]:
         if self._process is not None and self._process.poll() is None:
             return [self._process.pid]
         program = self.program()  # an earlier agent may have started it
-        return [] if program is None else list(beginning_with([program, self._first_word]))
+        return [] if program is None else list(find_by_command_prefix([program, self._data_dir_argument]))
 
     def stop(self) -> None:
         """Stop the process, which leaves all that it has. Blocks."""
         deadline = time.monotonic() + STOP_S
-        number = signal.SIGTERM
+        signal_number = signal.SIGTERM
         while pids := self._pids():
             for pid in pids:
                 with suppress(ProcessLookupError):
-                    os.kill(pid, number)
+                    os.kill(pid, signal_number)
             time.sleep(POLL_S)
             if time.monotonic() > deadline:
-                number = signal.SIGKILL
+                signal_number = signal.SIGKILL

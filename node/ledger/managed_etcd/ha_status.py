@@ -9,24 +9,24 @@ import msgspec
 
 from cluster import InvalidState, Status
 from node.base import logs
-from node.ledger.managed_etcd.ledger_location import Place
-from node.ledger.managed_etcd.member_planner import Host, spare
+from node.ledger.managed_etcd.ledger_location import LedgerLocation
+from node.ledger.managed_etcd.member_planner import CandidateHost, failure_tolerance
 from node.peers.gossip import GossipService
 from scheduler.model.errors import BadMessage
 from scheduler.model.gossip import REPORT_KEY, decode_gossip
 from scheduler.model.report import Report
 
 KEY = "protection"
-OPERATORS = "operator's"
+EXTERNAL_ETCD = "operator's"
 """The record of a home whose configuration names an etcd."""
 
 log = logs.get("protection")
 
 
-class Card(msgspec.Struct, frozen=True, array_like=True):
+class HaNodeStatus(msgspec.Struct, frozen=True, array_like=True):
     """A node's own. `record`: the id of the etcd that its record is in, "" for its file, None while it moves."""
 
-    place: Place = Place()
+    place: LedgerLocation = LedgerLocation()
     record: str | None = None
     member_of: str = ""
     """The id of the etcd that it is a member of."""
@@ -35,24 +35,26 @@ class Card(msgspec.Struct, frozen=True, array_like=True):
     port: int = 0
     """Where its member serves, or would."""
     rack: str = ""
-    obstacle: str = ""
+    ineligible_reason: str = ""
     """Why it can't be a member."""
 
 
-_decode = msgspec.msgpack.Decoder(Card).decode
+_decode = msgspec.msgpack.Decoder(HaNodeStatus).decode
 
 
-def read_card(told: bytes | None) -> Card | None:
+def decode_status(value: bytes | None) -> HaNodeStatus | None:
     """Return a node's card; None for one of an older version, or never heard of."""
     try:
-        return None if told is None else _decode(told)
+        return None if value is None else _decode(value)
     except msgspec.DecodeError:
         return None
 
 
-def card_of_lost_home(place: Place, node: str) -> Card:
+def failover_status(location: LedgerLocation, node: str) -> HaNodeStatus:
     """Return what a node says of a home that it stands in for."""
-    return Card(place, record=place.etcd, obstacle=f"is lost, and {node} has taken over its jobs")
+    return HaNodeStatus(
+        location, record=location.etcd, ineligible_reason=f"is lost, and {node} has taken over its jobs"
+    )
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -79,33 +81,33 @@ class ProtectionStatus(msgspec.Struct, frozen=True):
     away: tuple[str, ...]
 
 
-class Cards:
+class HaStatusTable:
     """All nodes' cards, as this one's gossip has them just now."""
 
     def __init__(self, gossip: GossipService) -> None:
         self._gossip = gossip
 
-    def tell(self, card: Card) -> None:
+    def publish(self, node_status: HaNodeStatus) -> None:
         """Publish this node's."""
         try:
-            self._gossip.set_state(KEY, msgspec.msgpack.encode(card))
+            self._gossip.set_state(KEY, msgspec.msgpack.encode(node_status))
         except InvalidState as error:
             log.error("cannot publish this node's high availability status", why=str(error))
 
-    def of(self, name: str) -> Card | None:
+    def of(self, name: str) -> HaNodeStatus | None:
         """Return a node's card; see read_card."""
-        return read_card(self._gossip.state_of(name).get(KEY))
+        return decode_status(self._gossip.state_of(name).get(KEY))
 
-    def all(self) -> dict[str, Card | None]:
+    def all(self) -> dict[str, HaNodeStatus | None]:
         """Return every known node's, that of lost ones included."""
         return {member.name: self.of(member.name) for member in self._gossip.members()}
 
     def alive(self) -> set[str]:
         """Return the nodes whose own agent can be asked, and not one that stands in for it."""
         alive = {member.name for member in self._gossip.members() if member.state in (Status.ALIVE, Status.SUSPECT)}
-        return {name for name in alive if (card := self.of(name)) is None or card.port}
+        return {name for name in alive if (node_status := self.of(name)) is None or node_status.port}
 
-    def away(self) -> list[str]:
+    def unreachable(self) -> list[str]:
         """Return all others."""
         return sorted(self.all().keys() - self.alive())
 
@@ -113,13 +115,13 @@ class Cards:
         """Return the address of a node's host."""
         return next(member.address[0] for member in self._gossip.members() if member.name == name)
 
-    def hosts(self) -> list[Host]:
+    def hosts(self) -> list[CandidateHost]:
         """Return the hosts that can run a member."""
         alive = self.alive()
         return [
-            Host(name, card.rack, name in alive, self._is_draining(name))
-            for name, card in self.all().items()
-            if card is not None and not card.obstacle
+            CandidateHost(name, node_status.rack, name in alive, self._is_draining(name))
+            for name, node_status in self.all().items()
+            if node_status is not None and not node_status.ineligible_reason
         ]
 
     def _is_draining(self, name: str) -> bool:
@@ -128,27 +130,41 @@ class Cards:
         except (KeyError, BadMessage):
             return False
 
-    def status(self, place: Place) -> ProtectionStatus:
+    def status(self, location: LedgerLocation) -> ProtectionStatus:
         """Return what all cards mean together."""
-        alive, cards = self.alive(), self.all()
+        alive, statuses = self.alive(), self.all()
         members = [
             MemberStatus(
-                name, name in alive and (card := cards.get(name)) is not None and card.serves, name not in alive
+                name,
+                name in alive and (node_status := statuses.get(name)) is not None and node_status.serves,
+                name not in alive,
             )
-            for name, _ in (place.members if place.etcd else ())
+            for name, _ in (location.members if location.etcd else ())
         ]
-        safe = {place.etcd, OPERATORS} - {""}
-        unprotected = [name for name, card in cards.items() if card is None or card.record not in safe]
-        moving = [name for name in alive if (card := cards[name]) and card.record not in (place.etcd, OPERATORS)]
-        to_lose = spare(len(members), sum(member.well for member in members)) if members and not unprotected else 0
-        here = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
-        own_etcd = [name for name, card in cards.items() if card and card.record == OPERATORS]
+        safe = {location.etcd, EXTERNAL_ETCD} - {""}
+        unprotected = [
+            name for name, node_status in statuses.items() if node_status is None or node_status.record not in safe
+        ]
+        moving = [
+            name
+            for name in alive
+            if (node_status := statuses[name]) and node_status.record not in (location.etcd, EXTERNAL_ETCD)
+        ]
+        tolerance = (
+            failure_tolerance(len(members), sum(member.well for member in members))
+            if members and not unprotected
+            else 0
+        )
+        present = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
+        own_etcd = [
+            name for name, node_status in statuses.items() if node_status and node_status.record == EXTERNAL_ETCD
+        ]
         return ProtectionStatus(
-            protected=bool(place.etcd),
-            hosts_that_may_be_lost=max(0, to_lose),
+            protected=bool(location.etcd),
+            hosts_that_may_be_lost=max(0, tolerance),
             members=tuple(members),
             unprotected=tuple(sorted(unprotected)),
             moving=tuple(sorted(moving)),
             own_etcd=tuple(sorted(own_etcd)),
-            away=tuple(sorted(here - alive)),
+            away=tuple(sorted(present - alive)),
         )

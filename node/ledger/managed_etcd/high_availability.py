@@ -18,147 +18,154 @@ import trio
 
 from node.base import logs
 from node.base.config.sections import join_address
-from node.base.errors import InvalidValue, NodeError, NotNow, PeerError
-from node.ledger.managed_etcd.etcd_process import Membership
-from node.ledger.managed_etcd.ha_status import KEY, OPERATORS, Card, Cards, ProtectionStatus
-from node.ledger.managed_etcd.ledger_location import Place
-from node.ledger.managed_etcd.local_member import OwnPart
-from node.ledger.managed_etcd.member_planner import MEMBERS, MEMBERS_OF_MANY, choose, spare
-from node.ledger.managed_etcd.membership_manager import Caretaker, Silences
+from node.base.errors import Conflict, InvalidValue, NodeError, PeerError
+from node.ledger.managed_etcd.etcd_process import EtcdMembership
+from node.ledger.managed_etcd.ha_status import EXTERNAL_ETCD, KEY, HaNodeStatus, HaStatusTable, ProtectionStatus
+from node.ledger.managed_etcd.ledger_location import LedgerLocation
+from node.ledger.managed_etcd.local_member import LocalMember
+from node.ledger.managed_etcd.member_planner import MEMBERS, MEMBERS_LARGE, choose_members, failure_tolerance
+from node.ledger.managed_etcd.membership_manager import DurationTracker, MembershipManager
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 
-OLDER = "runs an older version of Fofoca"
-BEGIN, END, RECOVER = "etcd.begin", "etcd.end", "etcd.recover"
-CALL_S = 20.0
-BEGINS_S = 60.0
-LOOK_S = 5.0
-LOOK_SELDOM_S = 30.0
+OLDER_VERSION = "runs an older version of Fofoca"
+START_METHOD, REMOVE_METHOD, RECOVER_METHOD = "etcd.begin", "etcd.end", "etcd.recover"
+CALL_TIMEOUT_S = 20.0
+START_TIMEOUT_S = 60.0
+RECONCILE_INTERVAL_S = 5.0
+IDLE_INTERVAL_S = 30.0
 """Where there is nothing to look after."""
 SILENT_MAX_S = 60.0
 UNUSED_S = 15.0
 RESTARTS_APART_S = 5.0
 
 log = logs.get("protection")
-_decode = msgspec.msgpack.Decoder(Membership).decode
+_decode = msgspec.msgpack.Decoder(EtcdMembership).decode
 
 
 def start_failure(hosts: Sequence[str], error: BaseException) -> str:
     """Return the message for an etcd cluster that did not start. A timeout has no text of its own."""
-    reason = str(error) or f"no response within {BEGINS_S:g} s; see etcd/log in the data directory of each host"
+    reason = str(error) or f"no response within {START_TIMEOUT_S:g} s; see etcd/log in the data directory of each host"
     return f"etcd does not start on {', '.join(hosts)}: {reason}"
 
 
-class Protection:
+class HighAvailability:
     """One node's part. `run` has to run beside the gossip."""
 
-    def __init__(self, own: OwnPart, gossip: GossipService, peers: Peers) -> None:
+    def __init__(self, local: LocalMember, gossip: GossipService, peers: Peers) -> None:
         self._me = peers.name
-        self._own = own
-        self._process = own.process
+        self._local = local
+        self._process = local.process
         self._peers = peers
         self._gossip = gossip
-        self.place = own.place
-        self.cards = Cards(gossip)
-        self._care = Caretaker(own.place, self.cards, self._begin_at, self._peer_url, own.away_max_s)
-        self._silent = Silences()
-        self._unused = Silences()
-        self._heard = trio.Event()
-        self._ordering = trio.Lock()
-        self._trouble = ""
-        peers.register(BEGIN, self._on_begin)
-        peers.register(END, self._on_end)
-        peers.register(RECOVER, self._on_recover)
+        self.place = local.place
+        self.statuses = HaStatusTable(gossip)
+        self._manager = MembershipManager(
+            local.place, self.statuses, self._start_member_on, self._peer_url, local.replace_after_s
+        )
+        self._unresponsive = DurationTracker()
+        self._unused = DurationTracker()
+        self._status_changed = trio.Event()
+        self._command_lock = trio.Lock()
+        self._last_error = ""
+        peers.register(START_METHOD, self._on_start_member)
+        peers.register(REMOVE_METHOD, self._on_remove_member)
+        peers.register(RECOVER_METHOD, self._on_recover)
 
     async def run(self) -> None:
         """Play this node's part until cancelled."""
         self._gossip.subscribe(lambda _: None, self._on_state)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._follow)
+            nursery.start_soon(self._follow_location)
             while True:
                 try:
-                    await self._look_after()
-                    self._trouble = ""
+                    await self._reconcile()
+                    self._last_error = ""
                 except (NodeError, OSError) as error:
-                    if str(error) != self._trouble:
+                    if str(error) != self._last_error:
                         log.warning("cannot manage the local etcd member", why=str(error))
-                    self._trouble = str(error)
-                with trio.move_on_after(LOOK_S if self.place.now.etcd or self._process.membership() else LOOK_SELDOM_S):
-                    await self.place.change()
+                    self._last_error = str(error)
+                with trio.move_on_after(
+                    RECONCILE_INTERVAL_S if self.place.now.etcd or self._process.membership() else IDLE_INTERVAL_S
+                ):
+                    await self.place.wait_for_change()
 
     def _on_state(self, change: object) -> None:
         if getattr(change, "key", "") == KEY:
-            self._heard.set()
+            self._status_changed.set()
 
-    async def _follow(self) -> None:
+    async def _follow_location(self) -> None:
         """Take the newest place that anybody tells."""
         while True:
-            self._heard = trio.Event()
-            newest = max((card.place for card in self.cards.all().values() if card), default=Place())
+            self._status_changed = trio.Event()
+            newest = max(
+                (node_status.place for node_status in self.statuses.all().values() if node_status),
+                default=LedgerLocation(),
+            )
             try:
-                await self.place.learn(newest)
+                await self.place.adopt(newest)
             except OSError as error:
                 log.error("cannot save the ledger location", why=str(error))
-            await self._heard.wait()
+            await self._status_changed.wait()
 
     def status(self) -> ProtectionStatus:
         """Return how many hosts may be lost, as far as this node knows."""
-        return self.cards.status(self.place.now)
+        return self.statuses.status(self.place.now)
 
     # --- this host's member
 
-    async def _look_after(self) -> None:
-        await trio.to_thread.run_sync(self._own.repair)
+    async def _reconcile(self) -> None:
+        await trio.to_thread.run_sync(self._local.repair)
         membership, state = self._process.membership(), None
         try:
-            if membership is not None and await self._is_over(membership):
+            if membership is not None and await self._is_obsolete(membership):
                 log.info("this host is no longer an etcd member")
-                await trio.to_thread.run_sync(self._process.end)
+                await trio.to_thread.run_sync(self._process.remove)
                 membership = None
             if membership is not None:
-                state = await self._state()
+                state = await self._check_member()
         finally:
-            self._tell(membership, state)
+            self._publish_status(membership, state)
         if state and state.get("leader") == state["header"]["member_id"] and self.place.now.etcd:
-            await self._care_for(state)
+            await self._manage_membership(state)
 
-    async def _state(self) -> dict[str, Any] | None:
+    async def _check_member(self) -> dict[str, Any] | None:
         """Return what this host's member says of itself; one that says nothing for long is started anew."""
-        await trio.to_thread.run_sync(self._process.keep_running)
-        state = await self._care.ask(self._process.client_url, "/v3/maintenance/status", {})
-        silent_s = self._silent.follow([self._me] if state is None else [])
+        await trio.to_thread.run_sync(self._process.ensure_running)
+        state = await self._manager.call_member(self._process.client_url, "/v3/maintenance/status", {})
+        silent_s = self._unresponsive.update([self._me] if state is None else [])
         if silent_s.get(self._me, 0.0) > SILENT_MAX_S:
             log.warning("the local etcd member is unresponsive; restarting it")
-            self._silent.follow([])
+            self._unresponsive.update([])
             await trio.to_thread.run_sync(self._process.restart)
         return state
 
-    async def _care_for(self, state: dict[str, Any]) -> None:
-        etcd = self.place.member(self._process.client_url)
+    async def _manage_membership(self, state: dict[str, Any]) -> None:
+        etcd = self.place.member_client(self._process.client_url)
         try:
-            await self._care.look(etcd, state)
+            await self._manager.reconcile(etcd, state)
         finally:
             await etcd.close()
 
-    def _tell(self, membership: Membership | None, state: dict[str, Any] | None) -> None:
+    def _publish_status(self, membership: EtcdMembership | None, state: dict[str, Any] | None) -> None:
         """Let all nodes know of this one's part."""
-        own, place = self._own, self.place
-        card = Card(
-            place=place.now,
-            record=OPERATORS if own.has_own_etcd else place.settled_in,
+        local, locator = self._local, self.place
+        node_status = HaNodeStatus(
+            place=locator.now,
+            record=EXTERNAL_ETCD if local.has_external_etcd else locator.stored_in,
             member_of=membership.etcd if membership else "",
             serves=state is not None and state.get("leader", "0") != "0" and not state.get("isLearner"),
-            port=own.port,
-            rack=own.rack,
-            obstacle=own.obstacle(),
+            port=local.port,
+            rack=local.rack,
+            ineligible_reason=local.ineligible_reason(),
         )
-        if card != self.cards.of(self._me):
-            self.cards.tell(card)
+        if node_status != self.statuses.of(self._me):
+            self.statuses.publish(node_status)
 
-    async def renew_trust(self) -> None:
+    async def rotate_certificates(self) -> None:
         """After a change of the cluster's keys: members start anew, one after the other, for they read only then whom
         they trust."""
-        if not await trio.to_thread.run_sync(self._own.certify):
+        if not await trio.to_thread.run_sync(self._local.update_certificates):
             return
         self.place.refresh()
         members = [name for name, _ in self.place.now.members]
@@ -166,176 +173,192 @@ class Protection:
             await trio.sleep(members.index(self._me) * RESTARTS_APART_S)
             await trio.to_thread.run_sync(self._process.restart)
 
-    async def _is_over(self, membership: Membership) -> bool:
+    async def _is_obsolete(self, membership: EtcdMembership) -> bool:
         """Whether this host's member has nothing to do any more: etcd has removed it, or nobody's record is there."""
-        now = self.place.now
-        if now.version <= membership.version:
+        current = self.place.now
+        if current.version <= membership.version:
             return False
-        if now.etcd != membership.etcd:
-            cards = self.cards.all().values()
-            unused = all(card is None or card.record not in (None, membership.etcd) for card in cards)
+        if current.etcd != membership.etcd:
+            statuses = self.statuses.all().values()
+            unused = all(
+                node_status is None or node_status.record not in (None, membership.etcd) for node_status in statuses
+            )
             # Homes that have just moved may still be clearing up.
-            return self._unused.follow([membership.etcd] if unused else []).get(membership.etcd, 0.0) > UNUSED_S
-        if self._me in dict(now.members):
+            return self._unused.update([membership.etcd] if unused else []).get(membership.etcd, 0.0) > UNUSED_S
+        if self._me in dict(current.members):
             return False
-        etcd = self.place.member()
+        etcd = self.place.member_client()
         try:
-            listed = (await etcd.call("/v3/cluster/member/list", {}))["members"]
+            member_list = (await etcd.call("/v3/cluster/member/list", {}))["members"]
         finally:
             await etcd.close()
-        return not any(self._process.peer_url in each["peerURLs"] for each in listed)
+        return not any(self._process.peer_url in each["peerURLs"] for each in member_list)
 
     # --- orders to hosts
 
     def _peer_url(self, host: str) -> str:
-        card = self.cards.of(host)
-        return f"https://{join_address(self.cards.address_of(host), card.port + 1)}" if card else ""
+        node_status = self.statuses.of(host)
+        return f"https://{join_address(self.statuses.address_of(host), node_status.port + 1)}" if node_status else ""
 
     def _client_url(self, host: str) -> str:
-        card = self.cards.of(host)
-        return f"https://{join_address(self.cards.address_of(host), card.port)}" if card else ""
+        node_status = self.statuses.of(host)
+        return f"https://{join_address(self.statuses.address_of(host), node_status.port)}" if node_status else ""
 
-    async def _begin_at(self, host: str, membership: Membership) -> None:
-        await self._peers.call(host, BEGIN, msgspec.msgpack.encode(membership), CALL_S)
+    async def _start_member_on(self, host: str, membership: EtcdMembership) -> None:
+        await self._peers.call(host, START_METHOD, msgspec.msgpack.encode(membership), CALL_TIMEOUT_S)
 
-    async def _on_begin(self, sender: str, payload: bytes) -> bytes:
+    async def _on_start_member(self, sender: str, payload: bytes) -> bytes:
         """Another node, or this one, has this host become a member."""
         membership = _decode(payload)
-        if obstacle := self._own.obstacle():
-            raise NotNow(f"Node {self._me} {obstacle}.")
+        if reason := self._local.ineligible_reason():
+            raise Conflict(f"Node {self._me} {reason}.")
         present = self._process.membership()
-        if present is not None and present.etcd != membership.etcd and not self._may_give_up(present):
-            raise NotNow(
+        if present is not None and present.etcd != membership.etcd and not self._can_discard(present):
+            raise Conflict(
                 f"Node {self._me} is already a member of another etcd, or one is being created. Try again later."
             )
         try:
-            await trio.to_thread.run_sync(self._own.certify)
-            await trio.to_thread.run_sync(self._process.begin, membership)
+            await trio.to_thread.run_sync(self._local.update_certificates)
+            await trio.to_thread.run_sync(self._process.join, membership)
         except (OSError, NodeError) as error:
-            raise NotNow(f"Cannot start etcd on {self._me}: {error}") from None
+            raise Conflict(f"Cannot start etcd on {self._me}: {error}") from None
         return b""
 
-    def _may_give_up(self, membership: Membership) -> bool:
+    def _can_discard(self, membership: EtcdMembership) -> bool:
         """Whether a member of another etcd can go: its order was given up, or another place has taken its place."""
         if membership.version > self.place.now.version:
-            return time.time() - membership.version > 2 * BEGINS_S
+            return time.time() - membership.version > 2 * START_TIMEOUT_S
         return membership.etcd != self.place.now.etcd
 
-    async def _on_end(self, sender: str, payload: bytes) -> bytes:
+    async def _on_remove_member(self, sender: str, payload: bytes) -> bytes:
         """An etcd that was to be founded was not: take back what was begun."""
         membership = self._process.membership()
         if membership is not None and membership.etcd == payload.decode() != self.place.now.etcd:
-            await trio.to_thread.run_sync(self._process.end)
+            await trio.to_thread.run_sync(self._process.remove)
         return b""
 
     async def _on_recover(self, sender: str, payload: bytes) -> bytes:
         """Most members are lost for good: go on with what this host's has."""
         try:
-            await self._own.go_on_alone()
+            await self._local.force_new_cluster()
         except (OSError, NodeError) as error:
-            raise NotNow(f"Cannot recover etcd on {self._me}: {error}") from None
+            raise Conflict(f"Cannot recover etcd on {self._me}: {error}") from None
         return b""
 
     # --- orders of operators
 
-    async def protect(self, asked: Sequence[str] = ()) -> None:
+    async def protect(self, requested: Sequence[str] = ()) -> None:
         """Have all homes' records move into an etcd of the hosts, or its members to others. NotNow, InvalidValue."""
-        async with self._ordering:
-            self._check(asked)
-            now = self.place.now
-            if now.etcd:
-                await self.place.learn(now.after(now.etcd, dict(now.members), asked))
+        async with self._command_lock:
+            self._check_requested(requested)
+            current = self.place.now
+            if current.etcd:
+                await self.place.adopt(current.successor(current.etcd, dict(current.members), requested))
             else:
-                await self._found(asked)
+                await self._create_etcd(requested)
 
     async def release(self) -> None:
         """Have all homes' records move back to their own hosts. NotNow."""
-        async with self._ordering:
-            if self.place.now.etcd and (away := self.cards.away()):
-                raise NotNow(
+        async with self._command_lock:
+            if self.place.now.etcd and (unreachable := self.statuses.unreachable()):
+                raise Conflict(
                     "Cannot move the ledgers back to their hosts, because these nodes are unreachable: "
-                    f"{', '.join(away)}. Wait for them, or remove them with `fofoca cluster remove`."
+                    f"{', '.join(unreachable)}. Wait for them, or remove them with `fofoca cluster remove`."
                 )
-            await self.place.learn(self.place.now.after("", dict(self.place.now.members)))
+            await self.place.adopt(self.place.now.successor("", dict(self.place.now.members)))
 
     async def recover(self) -> None:
         """After the loss of most members for good: go on with the records of the one that knows most. NotNow."""
-        async with self._ordering:
-            now = self.place.now
-            states = {name: await self._care.ask(url, "/v3/maintenance/status", {}) for name, url in now.members}
-            left = {name: state for name, state in states.items() if state is not None}
-            if not now.etcd or spare(len(states), len(left)) >= 0:
-                raise NotNow("There is nothing to recover: etcd has not lost its quorum.")
-            if not left:
-                raise NotNow(f"Cannot recover etcd: none of its members is reachable ({', '.join(states)}).")
-            best = max(left, key=lambda name: int(left[name].get("raftIndex", 0)))
+        async with self._command_lock:
+            current = self.place.now
+            states = {
+                name: await self._manager.call_member(url, "/v3/maintenance/status", {})
+                for name, url in current.members
+            }
+            survivors = {name: state for name, state in states.items() if state is not None}
+            if not current.etcd or failure_tolerance(len(states), len(survivors)) >= 0:
+                raise Conflict("There is nothing to recover: etcd has not lost its quorum.")
+            if not survivors:
+                raise Conflict(f"Cannot recover etcd: none of its members is reachable ({', '.join(states)}).")
+            best = max(survivors, key=lambda name: int(survivors[name].get("raftIndex", 0)))
             try:
-                await self._peers.call(best, RECOVER, b"", BEGINS_S)
+                await self._peers.call(best, RECOVER_METHOD, b"", START_TIMEOUT_S)
             except PeerError as error:
-                raise NotNow(str(error)) from None
-            await self.place.learn(now.of_one(best))
+                raise Conflict(str(error)) from None
+            await self.place.adopt(current.with_single_member(best))
 
-    def _check(self, asked: Sequence[str]) -> None:
-        cards = self.cards.all()
-        if asked and not MEMBERS <= len(asked) <= MEMBERS_OF_MANY:
+    def _check_requested(self, requested: Sequence[str]) -> None:
+        statuses = self.statuses.all()
+        if requested and not MEMBERS <= len(requested) <= MEMBERS_LARGE:
             raise InvalidValue(
-                "hosts", " ".join(asked), f"Name {MEMBERS} to {MEMBERS_OF_MANY} hosts, or none to let Fofoca choose."
+                "hosts", " ".join(requested), f"Name {MEMBERS} to {MEMBERS_LARGE} hosts, or none to let Fofoca choose."
             )
-        for name in asked:
-            card = cards.get(name)
-            if name not in cards:
+        for name in requested:
+            node_status = statuses.get(name)
+            if name not in statuses:
                 raise InvalidValue("hosts", name, "No node has this name. Run `fofoca nodes` to list the nodes.")
-            if card is None or card.obstacle:
-                raise NotNow(f"Node {name} {card.obstacle if card else OLDER}.")
+            if node_status is None or node_status.ineligible_reason:
+                raise Conflict(f"Node {name} {node_status.ineligible_reason if node_status else OLDER_VERSION}.")
 
-    async def _found(self, asked: Sequence[str]) -> None:
+    async def _create_etcd(self, requested: Sequence[str]) -> None:
         """Begin an etcd on several hosts at once, and let the cluster know when it works."""
-        hosts = [host for host in self.cards.hosts() if host.alive and not host.leaving]
-        founders = choose(hosts, asked=asked)
+        hosts = [host for host in self.statuses.hosts() if host.alive and not host.leaving]
+        founders = choose_members(hosts, requested=requested)
         if len(founders) < MEMBERS:
-            raise NotNow(
+            raise Conflict(
                 f"Cannot create the etcd cluster: it needs {MEMBERS} hosts, but only {len(founders)} can be used "
-                f"({self._obstacles()})."
+                f"({self._describe_ineligible()})."
             )
-        left = [name for name, card in self.cards.all().items() if card and card.record not in ("", OPERATORS)]
-        if left:
-            raise NotNow(
-                f"Cannot create the etcd cluster: the ledgers of {', '.join(left)} are still moving back to their "
+        migrating = [
+            name
+            for name, node_status in self.statuses.all().items()
+            if node_status and node_status.record not in ("", EXTERNAL_ETCD)
+        ]
+        if migrating:
+            raise Conflict(
+                f"Cannot create the etcd cluster: the ledgers of {', '.join(migrating)} are still moving back to their "
                 "hosts. Try again later."
             )
-        if 2 * len(self.cards.alive()) <= len(self.cards.all()):
-            raise NotNow(
+        if 2 * len(self.statuses.alive()) <= len(self.statuses.all()):
+            raise Conflict(
                 "Cannot create the etcd cluster: at least half of the nodes are unreachable and may be creating one "
                 "too. Try again when they are back."
             )
         etcd = secrets.token_hex(6)
-        place = self.place.now.after(etcd, {name: self._client_url(name) for name in founders}, asked)
-        membership = Membership(etcd, place.version, {name: self._peer_url(name) for name in founders})
-        await trio.to_thread.run_sync(self._own.certify)
+        locator = self.place.now.successor(etcd, {name: self._client_url(name) for name in founders}, requested)
+        membership = EtcdMembership(etcd, locator.version, {name: self._peer_url(name) for name in founders})
+        await trio.to_thread.run_sync(self._local.update_certificates)
         try:
             for name in founders:
-                await self._begin_at(name, membership)
-            with trio.fail_after(BEGINS_S):
-                for _, url in place.members:
-                    await self.place.until_it_serves(url)
-            await self.place.learn(place)
+                await self._start_member_on(name, membership)
+            with trio.fail_after(START_TIMEOUT_S):
+                for _, url in locator.members:
+                    await self.place.wait_until_serving(url)
+            await self.place.adopt(locator)
         except BaseException as error:
-            with trio.move_on_after(CALL_S, shield=True):
+            with trio.move_on_after(CALL_TIMEOUT_S, shield=True):
                 for name in founders:
-                    await self._take_back(name, etcd)
+                    await self._remove_member_on(name, etcd)
             if isinstance(error, PeerError | trio.TooSlowError):
-                raise NotNow(start_failure(founders, error)) from None
+                raise Conflict(start_failure(founders, error)) from None
             raise
         log.info("migrating the ledgers to a new etcd cluster", members=" ".join(founders))
 
-    async def _take_back(self, host: str, etcd: str) -> None:
+    async def _remove_member_on(self, host: str, etcd: str) -> None:
         with suppress(PeerError):
-            await self._peers.call(host, END, etcd.encode(), CALL_S)
+            await self._peers.call(host, REMOVE_METHOD, etcd.encode(), CALL_TIMEOUT_S)
 
-    def _obstacles(self) -> str:
-        alive = self.cards.alive()
-        obstacles = {
-            name: "is unreachable" if name not in alive else OLDER if card is None else card.obstacle
-            for name, card in self.cards.all().items()
+    def _describe_ineligible(self) -> str:
+        alive = self.statuses.alive()
+        reasons = {
+            name: "is unreachable"
+            if name not in alive
+            else OLDER_VERSION
+            if node_status is None
+            else node_status.ineligible_reason
+            for name, node_status in self.statuses.all().items()
         }
-        return "; ".join(f"{name} {why}" for name, why in obstacles.items() if why) or "the cluster has no other nodes"
+        return (
+            "; ".join(f"{name} {reason}" for name, reason in reasons.items() if reason)
+            or "the cluster has no other nodes"
+        )

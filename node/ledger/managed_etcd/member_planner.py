@@ -14,16 +14,16 @@ from typing import TypeAlias
 
 import msgspec
 
-MEMBERS, MEMBERS_OF_MANY = 3, 5
-MANY_HOSTS, STILL_MANY_HOSTS = 10, 7
+MEMBERS, MEMBERS_LARGE = 3, 5
+LARGE_CLUSTER_HOSTS, LARGE_CLUSTER_HOSTS_MIN = 10, 7
 """From the first on there are more members; they stay until there are fewer hosts than the second."""
 LOST_S = 10.0
 """So long what a host and etcd say of a member may differ."""
-LEARNS_MAX_S = 120.0
+LEARNER_TIMEOUT_S = 120.0
 """So long a newcomer may be silent before another one is tried."""
 
 
-class Host(msgspec.Struct, frozen=True):
+class CandidateHost(msgspec.Struct, frozen=True):
     """A host of the cluster that can run a member. `leaving`: it is drained for good."""
 
     name: str
@@ -32,15 +32,15 @@ class Host(msgspec.Struct, frozen=True):
     leaving: bool = False
 
 
-class Member(msgspec.Struct, frozen=True):
+class EtcdMember(msgspec.Struct, frozen=True):
     """A member as etcd lists it. `silent_s`: for how long it has not answered; `learned`: it knows what others do;
     `lost`: its host is there, and knows nothing of it.
     """
 
     id: str
     host: str
-    learns: bool = False
-    learned: bool = False
+    is_learner: bool = False
+    caught_up: bool = False
     silent_s: float = 0.0
     lost: bool = False
 
@@ -54,13 +54,13 @@ class Add(msgspec.Struct, frozen=True):
 class Promote(msgspec.Struct, frozen=True):
     """Give a member its vote."""
 
-    member: Member
+    member: EtcdMember
 
 
 class Remove(msgspec.Struct, frozen=True):
     """Have a member end."""
 
-    member: Member
+    member: EtcdMember
 
 
 Step: TypeAlias = Add | Promote | Remove
@@ -71,31 +71,36 @@ def quorum(members: int) -> int:
     return members // 2 + 1
 
 
-def spare(members: int, well: int) -> int:
+def failure_tolerance(members: int, healthy: int) -> int:
     """Return how many more members may be lost; below 0 nothing can be written."""
-    return well - quorum(members)
+    return healthy - quorum(members)
 
 
-def choose(hosts: Iterable[Host], present: Collection[str] = (), asked: Collection[str] = ()) -> list[str]:
+def choose_members(
+    hosts: Iterable[CandidateHost], present: Collection[str] = (), requested: Collection[str] = ()
+) -> list[str]:
     """Return which of these hosts should be members; `asked`: an operator named them, which counts most.
 
     Racks count more than who is a member by now. Hosts without a rack count as one.
     """
-    able = sorted(hosts, key=lambda host: host.name)
-    many = STILL_MANY_HOSTS if len(present) > MEMBERS else MANY_HOSTS
-    count = MEMBERS_OF_MANY if len(able) >= many or len(asked) >= MEMBERS_OF_MANY else MEMBERS
-    chosen: list[Host] = []
+    eligible = sorted(hosts, key=lambda host: host.name)
+    threshold = LARGE_CLUSTER_HOSTS_MIN if len(present) > MEMBERS else LARGE_CLUSTER_HOSTS
+    count = MEMBERS_LARGE if len(eligible) >= threshold or len(requested) >= MEMBERS_LARGE else MEMBERS
+    chosen: list[CandidateHost] = []
     racks = Counter[str]()
-    while able and len(chosen) < count:
-        best = min(able, key=lambda host: (host.name not in asked, racks[host.rack], host.name not in present))
-        able.remove(best)
+    while eligible and len(chosen) < count:
+        best = min(eligible, key=lambda host: (host.name not in requested, racks[host.rack], host.name not in present))
+        eligible.remove(best)
         racks[best.rack] += 1
         chosen.append(best)
     return [host.name for host in chosen]
 
 
 def next_step(
-    hosts: Iterable[Host], members: Sequence[Member], away_max_s: float, asked: Collection[str] = ()
+    hosts: Iterable[CandidateHost],
+    members: Sequence[EtcdMember],
+    replace_after_s: float,
+    requested: Collection[str] = (),
 ) -> Step | None:
     """Return what to do next, or None where all is as it should be, or has to wait.
 
@@ -103,43 +108,50 @@ def next_step(
     """
     lost = next((member for member in members if member.lost and member.silent_s > LOST_S), None)
     if lost is not None:
-        return Remove(lost) if lost.learns or _may_go(lost, [each for each in members if not each.learns]) else None
+        return (
+            Remove(lost)
+            if lost.is_learner or _can_remove(lost, [each for each in members if not each.is_learner])
+            else None
+        )
     silent_s = {member.host: member.silent_s for member in members}
-    able = [
+    eligible = [
         host
         for host in hosts
-        if not host.leaving and (silent_s[host.name] < away_max_s if host.name in silent_s else host.alive)
+        if not host.leaving and (silent_s[host.name] < replace_after_s if host.name in silent_s else host.alive)
     ]
-    wanted = choose(able, silent_s, asked)
-    voters = [member for member in members if not member.learns]
-    goes = sorted((each for each in voters if each.host not in wanted), key=lambda each: -each.silent_s)
-    learner = next((member for member in members if member.learns), None)
+    desired = choose_members(eligible, silent_s, requested)
+    voters = [member for member in members if not member.is_learner]
+    outgoing = sorted((each for each in voters if each.host not in desired), key=lambda each: -each.silent_s)
+    learner = next((member for member in members if member.is_learner), None)
     if learner is not None:
-        return _with_newcomer(learner, wanted, voters, goes)
-    missing = [name for name in wanted if name not in silent_s]
+        return _learner_step(learner, desired, voters, outgoing)
+    missing = [name for name in desired if name not in silent_s]
     if missing:
         return Add(missing[0])
-    if goes and len(wanted) >= MEMBERS and _may_go(goes[0], voters):
-        return Remove(goes[0])
+    if outgoing and len(desired) >= MEMBERS and _can_remove(outgoing[0], voters):
+        return Remove(outgoing[0])
     return None
 
 
-def _with_newcomer(
-    learner: Member, wanted: Collection[str], voters: Sequence[Member], goes: Sequence[Member]
+def _learner_step(
+    learner: EtcdMember, desired: Collection[str], voters: Sequence[EtcdMember], outgoing: Sequence[EtcdMember]
 ) -> Step | None:
-    if learner.host not in wanted or learner.silent_s > LEARNS_MAX_S:
+    if learner.host not in desired or learner.silent_s > LEARNER_TIMEOUT_S:
         return Remove(learner)
-    if not learner.learned or learner.silent_s:
+    if not learner.caught_up or learner.silent_s:
         return None
-    if goes and goes[0].silent_s:
-        return Remove(goes[0]) if _may_go(goes[0], voters) else None
-    return Promote(learner) if spare(len(voters) + 1, _well(voters) + 1) >= 0 else None
+    if outgoing and outgoing[0].silent_s:
+        return Remove(outgoing[0]) if _can_remove(outgoing[0], voters) else None
+    return Promote(learner) if failure_tolerance(len(voters) + 1, _count_healthy(voters) + 1) >= 0 else None
 
 
-def _may_go(member: Member, voters: Sequence[Member]) -> bool:
-    left = [each for each in voters if each != member]
-    return spare(len(voters), _well(voters)) >= 0 and spare(len(left), _well(left)) >= 0
+def _can_remove(member: EtcdMember, voters: Sequence[EtcdMember]) -> bool:
+    remaining = [each for each in voters if each != member]
+    return (
+        failure_tolerance(len(voters), _count_healthy(voters)) >= 0
+        and failure_tolerance(len(remaining), _count_healthy(remaining)) >= 0
+    )
 
 
-def _well(voters: Iterable[Member]) -> int:
+def _count_healthy(voters: Iterable[EtcdMember]) -> int:
     return sum(not member.silent_s for member in voters)

@@ -24,29 +24,29 @@ from urllib.parse import quote
 from zlib import crc32
 
 from node.base import logs
-from node.base.host.durable_file import sync_folder
-from node.ledger.origin import Origin
+from node.base.host.durable_file import sync_directory
+from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, LedgerCorrupt, LedgerError, LedgerFull, LedgerLocked
-from node.ledger.sqlite.lock import Known
-from node.ledger.sqlite.write_ahead_log import NO_SALTS, LogReader, is_whole
+from node.ledger.sqlite.lock import Watermark
+from node.ledger.sqlite.write_ahead_log import NO_SALTS, LogReader, is_intact
 from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Change, Delete, Put
 
 SCHEMA_VERSION = 1
 APPLICATION_ID = 0x464F464C  # "FOFL": tells `file`, and us, that the file is a Fofoca ledger
-WAL_BYTES_KEPT_MAX = 16 * 2**20
+WAL_BYTES_MAX = 16 * 2**20
 BUSY_TIMEOUT_S = 5.0  # how long another reader of the file may hold up the start
 PROBE_BYTES = 128 << 10
 MAGIC = b"SQLite format 3\0"
 HEADER_BYTES = 100
 ROWS_NAMED_MAX = 5
-NUMBERED = 1 << 24
+ROWID_STRIDE = 1 << 24
 """SQLite numbers rows by itself (`rowid`) and keeps no checksums. Here a row's number is a count times this, and the
 row's checksum: nothing else uses the number, and agents that know nothing of checksums read and write the same rows.
 Smaller numbers are SQLite's own, of rows without a checksum. A thousand rows a second can be numbered for 17 years.
 """
 
-GO_ON = (
+RECOVERY_ADVICE = (
     "Run `fofoca node restore` to restore a backup, or `fofoca node repair` to see what can be recovered. "
     "Running containers are not affected."
 )
@@ -65,7 +65,7 @@ def log_path(path: Path) -> Path:
     return path.with_name(path.name + "-wal")
 
 
-def read_changes(path: Path, *, durable: bool = False) -> int:
+def read_change_counter(path: Path, *, durable: bool = False) -> int:
     """Return the change counter in the file's header, 0 for none; `durable`: once it can't go back.
 
     Not while this process has the file open: that would end SQLite's locks.
@@ -78,11 +78,11 @@ def read_changes(path: Path, *, durable: bool = False) -> int:
     except FileNotFoundError:
         return 0
     if header and not (header.startswith(MAGIC) and header[24:28] == header[92:96]):
-        raise LedgerCorrupt(f"{path} is damaged: it has no valid SQLite header. {GO_ON}")
+        raise LedgerCorrupt(f"{path} is damaged: it has no valid SQLite header. {RECOVERY_ADVICE}")
     return int.from_bytes(header[24:28])
 
 
-class Files(Enum):
+class FileStatus(Enum):
     """What the files of a ledger are."""
 
     AS_LEFT = "the files that this node last wrote"
@@ -90,40 +90,46 @@ class Files(Enum):
     OLDER_BESIDE_LOG = "an older copy next to the write-ahead log of the newer file"
 
 
-def check_before_opening(path: Path, known: Known | None, used: bool) -> Files:
+def check_before_opening(path: Path, watermark: Watermark | None, used: bool) -> FileStatus:
     """Return what the files are; LedgerCorrupt where SQLite would go on with less than they should hold.
 
     `used`: something else says that there was a ledger here.
     """
-    changes = read_changes(path)
-    if not changes and (known is not None or used):
+    changes = read_change_counter(path)
+    if not changes and (watermark is not None or used):
         fault = "is empty" if path.exists() else "is missing"
-        raise LedgerCorrupt(f"The ledger {path} {fault}, so this node's jobs cannot be loaded. {GO_ON}")
-    if known is None:
-        return Files.AS_LEFT
+        raise LedgerCorrupt(f"The ledger {path} {fault}, so this node's jobs cannot be loaded. {RECOVERY_ADVICE}")
+    if watermark is None:
+        return FileStatus.AS_LEFT
     reader = LogReader(log_path(path))
     try:
-        position = reader.position(known.log.frames)
+        position = reader.position(watermark.log.frames)
     finally:
         reader.close()
-    if changes < known.changes:
-        return Files.OLDER_BESIDE_LOG if position.salts == known.log.salts != NO_SALTS else Files.OLDER
-    if not known.log.frames or position == known.log or position.may_follow(known.log) or _is_folded(path, known):
-        return Files.AS_LEFT
-    if position.salts != known.log.salts or not is_whole(log_path(path)):
+    if changes < watermark.changes:
+        return FileStatus.OLDER_BESIDE_LOG if position.salts == watermark.log.salts != NO_SALTS else FileStatus.OLDER
+    if (
+        not watermark.log.frames
+        or position == watermark.log
+        or position.may_follow(watermark.log)
+        or _is_checkpointed(path, watermark)
+    ):
+        return FileStatus.AS_LEFT
+    if position.salts != watermark.log.salts or not is_intact(log_path(path)):
         fault = "damaged" if log_path(path).exists() else "missing"
         raise LedgerCorrupt(
-            f"{log_path(path)} is {fault}: up to {known.log.commits} of the latest commits cannot be read. {GO_ON}"
+            f"{log_path(path)} is {fault}: up to {watermark.log.commits} of the latest commits cannot be read. "
+            f"{RECOVERY_ADVICE}"
         )
-    return Files.OLDER
+    return FileStatus.OLDER
 
 
-def _is_folded(path: Path, known: Known) -> bool:
+def _is_checkpointed(path: Path, watermark: Watermark) -> bool:
     """Whether a tool has folded the log into the file after the agent was killed, as SQLite's do when they open it."""
     if log_path(path).exists():
         return False
     with closing(connect_to_copy(path)) as connection:
-        return last_row(connection) >= known.last_row > 0
+        return last_row(connection) >= watermark.last_row > 0
 
 
 def set_log_aside(path: Path) -> None:
@@ -146,10 +152,10 @@ def copy(connection: sqlite3.Connection, path: Path) -> None:
         target.execute("PRAGMA journal_mode = DELETE")  # it needs no log beside it
 
 
-def mark(connection: sqlite3.Connection, made: Origin) -> None:
+def mark_origin(connection: sqlite3.Connection, ledger_origin: LedgerOrigin) -> None:
     """Have the ledger say what it is, and nothing of containers: which there are by now, these know themselves."""
     local = [Delete(row.table, row.key) for row in read_rows(connection) if row.table in HOST_LOCAL_TABLES]
-    write_batch(connection, [*local, made.row()], next_number(connection), synced=True)
+    write_batch(connection, [*local, ledger_origin.row()], next_number(connection), synced=True)
 
 
 def connect(path: Path) -> sqlite3.Connection:
@@ -162,7 +168,7 @@ def connect(path: Path) -> sqlite3.Connection:
     except BaseException:
         connection.close()
         raise
-    sync_folder(path.parent)
+    sync_directory(path.parent)
     return connection
 
 
@@ -173,7 +179,7 @@ def _prepare(connection: sqlite3.Connection, path: Path) -> None:
         check_content(connection, path)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = FULL")
-    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT_MAX}")
+    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
     if fresh:
         connection.executescript(
             f"BEGIN; {_CREATE}; PRAGMA application_id = {APPLICATION_ID};"
@@ -193,10 +199,10 @@ def check_content(connection: sqlite3.Connection, path: Path) -> None:
         )
     verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if verdict != "ok":
-        raise LedgerCorrupt(f"{path} is damaged: {verdict.splitlines()[-1]}. {GO_ON}")
+        raise LedgerCorrupt(f"{path} is damaged: {verdict.splitlines()[-1]}. {RECOVERY_ADVICE}")
 
 
-def count_change(connection: sqlite3.Connection) -> None:
+def bump_change_counter(connection: sqlite3.Connection) -> None:
     """Have the file count one change more than any copy made before, once the log is folded into it.
 
     SQLite counts from what it last read of the file's first page, so it must forget that.
@@ -205,10 +211,10 @@ def count_change(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
 
 
-def close_in_order(connection: sqlite3.Connection) -> None:
+def close_cleanly(connection: sqlite3.Connection) -> None:
     """Fold the log into the file."""
     try:
-        count_change(connection)
+        bump_change_counter(connection)
     except sqlite3.Error as error:  # a full disk, or the one that ended the ledger
         log.warning("closing the ledger without a final write", why=str(error))
     connection.close()
@@ -228,25 +234,27 @@ def read_rows(connection: sqlite3.Connection) -> Iterator[Row]:
     for number, table, key, value in connection.execute(
         "SELECT rowid, name, key, value FROM record ORDER BY name, key"
     ):
-        yield checked(number, table, key, value)
+        yield verify_row(number, table, key, value)
 
 
-def checked(number: int, table: str, key: str, value: bytes) -> Row:
+def verify_row(number: int, table: str, key: str, value: bytes) -> Row:
     """Return a row as it was read."""
-    return Row(table, key, value, number < NUMBERED or number % NUMBERED == _checksum(table, key, value))
+    return Row(table, key, value, number < ROWID_STRIDE or number % ROWID_STRIDE == _checksum(table, key, value))
 
 
 def read_all(connection: sqlite3.Connection, path: Path) -> Content:
     """Return every row: table -> key -> value. LedgerCorrupt."""
     tables: dict[str, dict[str, bytes]] = {}
     damaged: list[str] = []
-    for table, key, value, whole in read_rows(connection):
+    for table, key, value, intact in read_rows(connection):
         tables.setdefault(table, {})[key] = value
-        if not whole:
+        if not intact:
             damaged.append(f"{table}/{key}")
     if damaged:
         named = ", ".join(damaged[:ROWS_NAMED_MAX]) + (", ..." if len(damaged) > ROWS_NAMED_MAX else "")
-        raise LedgerCorrupt(f"{path} is damaged: {len(damaged)} of its rows failed their checksum: {named}. {GO_ON}")
+        raise LedgerCorrupt(
+            f"{path} is damaged: {len(damaged)} of its rows failed their checksum: {named}. {RECOVERY_ADVICE}"
+        )
     return tables
 
 
@@ -257,7 +265,7 @@ def last_row(connection: sqlite3.Connection) -> int:
 
 def next_number(connection: sqlite3.Connection) -> int:
     """Return where the numbers of further rows begin."""
-    return last_row(connection) // NUMBERED + 1
+    return last_row(connection) // ROWID_STRIDE + 1
 
 
 def write_batch(connection: sqlite3.Connection, changes: Sequence[Change], first: int, synced: bool) -> None:
@@ -278,27 +286,27 @@ def _row(number: int, change: Change) -> tuple[str, str] | tuple[int, str, str, 
     if isinstance(change, Delete):
         return change.table, change.key
     checksum = _checksum(change.table, change.key, change.value)
-    return number * NUMBERED + checksum, change.table, change.key, change.value
+    return number * ROWID_STRIDE + checksum, change.table, change.key, change.value
 
 
 def _checksum(table: str, key: str, value: bytes) -> int:
-    return crc32(value, crc32(f"{table}/{key}".encode())) % NUMBERED
+    return crc32(value, crc32(f"{table}/{key}".encode())) % ROWID_STRIDE
 
 
-def number_anew(connection: sqlite3.Connection) -> None:
+def update_checksums(connection: sqlite3.Connection) -> None:
     """Give checksums to the rows that an agent wrote which knows none, where it wrote them in the place of others."""
     changed = [Put(row.table, row.key, row.value) for row in read_rows(connection) if not row.whole]
     if changed:
         write_batch(connection, changed, next_number(connection), synced=True)
 
 
-def translated(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
+def to_ledger_error(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
     """Return an error of SQLite's or the system's as one of the ledger's."""
     primary = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if is_full(path, error):
         return LedgerFull(f"No space is left for the ledger {path}. Free some disk space and restart the agent.")
     if primary in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or "decode to UTF-8" in str(error):
-        return LedgerCorrupt(f"{path} is damaged: {error}. {GO_ON}")
+        return LedgerCorrupt(f"{path} is damaged: {error}. {RECOVERY_ADVICE}")
     if primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return LedgerLocked(f"Another process has locked the ledger {path}: {error}.")
     return LedgerError(f"{path}: {error}")
@@ -313,12 +321,12 @@ def is_full(path: Path, error: sqlite3.Error | OSError) -> bool:
         return error.errno in (errno.ENOSPC, errno.EDQUOT)
     code = getattr(error, "sqlite_errorcode", 0)
     # SQLite calls a quota an error of the disk, and does not tell which one it was.
-    return code & 0xFF == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_IOERR_WRITE and not _has_room(path.parent))
+    return code & 0xFF == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_IOERR_WRITE and not _has_space(path.parent))
 
 
-def _has_room(folder: Path) -> bool:
+def _has_space(directory: Path) -> bool:
     try:
-        with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
             return file.write(bytes(PROBE_BYTES)) == PROBE_BYTES
     except OSError as error:
         return error.errno not in (errno.ENOSPC, errno.EDQUOT)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from node.ledger.protocol import LedgerError
 
 
-class _Seen(NamedTuple):
+class _FileState(NamedTuple):
     """The attributes of a file that change when another program replaces or writes it."""
 
     inode: int = 0
@@ -26,14 +26,14 @@ class FileWatch:
 
     def __init__(self, *paths: Path) -> None:
         self._paths = paths
-        self._seen = self._look()
+        self._expected = self._stat_all()
 
-    def _look(self) -> tuple[_Seen, ...]:
-        return tuple(map(_seen, self._paths))
+    def _stat_all(self) -> tuple[_FileState, ...]:
+        return tuple(map(_file_state, self._paths))
 
     def check(self) -> None:
         """Raise LedgerError if a file is not as it was left."""
-        for path, before, now in zip(self._paths, self._seen, self._look(), strict=True):
+        for path, before, now in zip(self._paths, self._expected, self._stat_all(), strict=True):
             if now != before:
                 how = "removed" if not now.inode else "replaced" if now.inode != before.inode else "modified"
                 raise LedgerError(
@@ -43,12 +43,12 @@ class FileWatch:
 
     def renew(self) -> None:
         """They were written here."""
-        self._seen = self._look()
+        self._expected = self._stat_all()
 
 
-def _seen(path: Path) -> _Seen:
+def _file_state(path: Path) -> _FileState:
     try:
         status = os.stat(path)
     except FileNotFoundError:
-        return _Seen()
-    return _Seen(status.st_ino, status.st_size, status.st_mtime_ns)
+        return _FileState()
+    return _FileState(status.st_ino, status.st_size, status.st_mtime_ns)

@@ -17,12 +17,12 @@ import trio
 
 from node.base import logs
 from node.ledger.group_commit import GroupCommit
-from node.ledger.origin import Origin, origin
+from node.ledger.origin import LedgerOrigin, origin
 from node.ledger.protocol import Content, LedgerError, LedgerFull
 from node.ledger.sqlite import database_file
-from node.ledger.sqlite.database_file import Files
+from node.ledger.sqlite.database_file import FileStatus
 from node.ledger.sqlite.file_watch import FileWatch
-from node.ledger.sqlite.lock import Known, LedgerLock
+from node.ledger.sqlite.lock import LedgerLock, Watermark
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.sqlite.write_ahead_log import LogReader
 from scheduler.model.actions import Change
@@ -42,10 +42,10 @@ class SqliteLedger:
         connection: sqlite3.Connection,
         lock: LedgerLock,
         unsynced: frozenset[str],
-        spare: SpaceReserve | None,
+        reserve: SpaceReserve | None,
     ) -> None:
         self._path = path
-        self._spare = spare
+        self._reserve = reserve
         self._closing = False
         self._unsynced = unsynced
         self._connection: sqlite3.Connection | None = connection
@@ -53,7 +53,7 @@ class SqliteLedger:
         self._log = LogReader(database_file.log_path(path))
         self._next_number = database_file.next_number(connection)
         self._files = FileWatch(path, database_file.log_path(path))
-        self._turn = _Turn()
+        self._limiter = _FastLimiter()
         self._group = GroupCommit(self._write)
 
     @classmethod
@@ -61,7 +61,7 @@ class SqliteLedger:
         cls,
         path: Path,
         unsynced: frozenset[str] = frozenset(),
-        spare: SpaceReserve | None = None,
+        reserve: SpaceReserve | None = None,
         *,
         used: bool = False,
     ) -> SqliteLedger:
@@ -75,105 +75,105 @@ class SqliteLedger:
         """
         lock = LedgerLock(path)
         try:
-            connection = await _in_thread(path, _Turn(), lambda: _opened(path, lock, used, spare))
+            connection = await _in_thread(path, _FastLimiter(), lambda: _open_checked(path, lock, used, reserve))
         except BaseException:
             lock.close()
             raise
-        return cls(path, connection, lock, unsynced, spare)
+        return cls(path, connection, lock, unsynced, reserve)
 
     async def load(self) -> Content:
         """Read everything; see Ledger.load."""
-        return await self._alone(lambda: database_file.read_all(self._live(), self._path))
+        return await self._run_exclusive(lambda: database_file.read_all(self._open_connection(), self._path))
 
     async def commit(self, changes: Sequence[Change]) -> None:
         """Make the changes durable; see Ledger.commit."""
         await self._group.commit(changes)
 
-    async def copy(self, path: Path, made: Origin) -> None:
+    async def copy(self, path: Path, backup_origin: LedgerOrigin) -> None:
         """Write a whole copy of the ledger as it is now to a new file; commits wait meanwhile. LedgerError."""
-        await self._alone(lambda: database_file.copy(self._live(), path))
-        await _in_thread(path, _Turn(), lambda: _marked(path, made))
+        await self._run_exclusive(lambda: database_file.copy(self._open_connection(), path))
+        await _in_thread(path, _FastLimiter(), lambda: _mark_origin(path, backup_origin))
 
     async def close(self) -> None:
         """Finish what waits, fold the write-ahead log into the file, release the lock."""
         self._closing = True
         with trio.CancelScope(shield=True):
             await self._group.close()
-            await self._alone(self._close)
+            await self._run_exclusive(self._close)
 
     def _close(self) -> None:
         if self._connection is None:
             return
         connection, self._connection = self._connection, None
         try:
-            self._fold(connection)
+            self._checkpoint_and_close(connection)
         finally:
             self._lock.close()
 
-    def _fold(self, connection: sqlite3.Connection) -> None:
+    def _checkpoint_and_close(self, connection: sqlite3.Connection) -> None:
         """Before the log is removed, the lock file must stop to mention it. Otherwise a crash here would look like
         damage.
         """
         self._log.close()
-        if self._lock.known is not None:
-            self._lock.remember_for_good(Known(self._lock.known.changes))
-        database_file.close_in_order(connection)
-        self._lock.remember(Known(database_file.read_changes(self._path)))
+        if self._lock.watermark is not None:
+            self._lock.sync_watermark(Watermark(self._lock.watermark.changes))
+        database_file.close_cleanly(connection)
+        self._lock.save_watermark(Watermark(database_file.read_change_counter(self._path)))
 
     async def _write(self, changes: Sequence[Change]) -> None:
         synced = any(change.table not in self._unsynced for change in changes)
         while True:
             try:
-                await self._alone(lambda: self._commit_batch(changes, synced))
+                await self._run_exclusive(lambda: self._commit_batch(changes, synced))
             except LedgerFull:
-                if self._spare is None or self._closing:
+                if self._reserve is None or self._closing:
                     raise
-                await self._find_space(self._spare)
+                await self._wait_for_space(self._reserve)
             else:
-                return self._found_space()
+                return self._clear_waiting()
 
     def _commit_batch(self, changes: Sequence[Change], synced: bool) -> None:
         self._files.check()
         try:
-            self._commit_whole(changes, synced)
+            self._commit_and_record(changes, synced)
         finally:
             self._files.renew()
 
-    def _commit_whole(self, changes: Sequence[Change], synced: bool) -> None:
-        database_file.write_batch(self._live(), changes, self._next_number, synced)
+    def _commit_and_record(self, changes: Sequence[Change], synced: bool) -> None:
+        database_file.write_batch(self._open_connection(), changes, self._next_number, synced)
         self._next_number += len(changes)
-        if synced and self._lock.known is not None:
+        if synced and self._lock.watermark is not None:
             log = self._log.position()
-            if log.salts != self._lock.known.log.salts:
-                database_file.count_change(self._live())
+            if log.salts != self._lock.watermark.log.salts:
+                database_file.bump_change_counter(self._open_connection())
                 log = self._log.position()
-            counted = max(self._lock.known.changes, self._log.changes_before)
-            self._lock.remember(Known(counted, database_file.last_row(self._live()), log))
+            counted = max(self._lock.watermark.changes, self._log.changes_before)
+            self._lock.save_watermark(Watermark(counted, database_file.last_row(self._open_connection()), log))
 
-    async def _find_space(self, spare: SpaceReserve) -> None:
+    async def _wait_for_space(self, reserve: SpaceReserve) -> None:
         """After a commit that was taken back whole."""
-        if not spare.give():
-            if not spare.waiting:
+        if not reserve.release_step():
+            if not reserve.waiting:
                 log.error("no space left for the ledger; commits are waiting", path=str(self._path))
-            spare.waiting = True
+            reserve.waiting = True
             await trio.sleep(FULL_RETRY_S)
 
-    def _found_space(self) -> None:
-        if self._spare is not None and self._spare.waiting:
-            self._spare.waiting = False
+    def _clear_waiting(self) -> None:
+        if self._reserve is not None and self._reserve.waiting:
+            self._reserve.waiting = False
             log.info("the ledger has space again", path=str(self._path))
 
-    def _live(self) -> sqlite3.Connection:
+    def _open_connection(self) -> sqlite3.Connection:
         if self._connection is None:
             raise LedgerError(f"The ledger {self._path} is closed.")
         return self._connection
 
-    async def _alone(self, work: Callable[[], T]) -> T:
+    async def _run_exclusive(self, work: Callable[[], T]) -> T:
         """Run blocking work on the connection: one thread at a time."""
-        return await _in_thread(self._path, self._turn, work)
+        return await _in_thread(self._path, self._limiter, work)
 
 
-class _Turn:
+class _FastLimiter:
     """A limiter that allows one thread at a time. Unlike trio's own it does not wait for a turn of the event loop when
     it is free, which would delay every commit of a single client."""
 
@@ -192,44 +192,44 @@ class _Turn:
         self._limiter.release_on_behalf_of(borrower)
 
 
-def _opened(path: Path, lock: LedgerLock, used: bool, spare: SpaceReserve | None) -> sqlite3.Connection:
-    files = database_file.check_before_opening(path, lock.known, used)
-    if files is Files.OLDER_BESIDE_LOG:
+def _open_checked(path: Path, lock: LedgerLock, used: bool, reserve: SpaceReserve | None) -> sqlite3.Connection:
+    files = database_file.check_before_opening(path, lock.watermark, used)
+    if files is FileStatus.OLDER_BESIDE_LOG:
         database_file.set_log_aside(path)
-    if files is not Files.AS_LEFT:
+    if files is not FileStatus.AS_LEFT:
         log.warning(
             "the ledger is older than the one this node last wrote; treating it as a manually restored backup",
             path=str(path),
         )
-    changes = database_file.read_changes(path, durable=True)
-    connection = _connected(path, spare)
-    if files is not Files.AS_LEFT:
-        database_file.mark(connection, origin("older file"))
-    if lock.known is None:
-        database_file.number_anew(connection)
-    known = lock.known if lock.known is not None and files is Files.AS_LEFT else Known(0)
-    lock.remember(known._replace(changes=changes))
+    changes = database_file.read_change_counter(path, durable=True)
+    connection = _connect(path, reserve)
+    if files is not FileStatus.AS_LEFT:
+        database_file.mark_origin(connection, origin("older file"))
+    if lock.watermark is None:
+        database_file.update_checksums(connection)
+    watermark = lock.watermark if lock.watermark is not None and files is FileStatus.AS_LEFT else Watermark(0)
+    lock.save_watermark(watermark._replace(changes=changes))
     return connection
 
 
-def _connected(path: Path, spare: SpaceReserve | None) -> sqlite3.Connection:
+def _connect(path: Path, reserve: SpaceReserve | None) -> sqlite3.Connection:
     """Its log takes some space already."""
     while True:
         try:
             return database_file.connect(path)
         except sqlite3.Error as error:
-            if not database_file.is_full(path, error) or spare is None or not spare.give():
+            if not database_file.is_full(path, error) or reserve is None or not reserve.release_step():
                 raise
 
 
-def _marked(path: Path, made: Origin) -> None:
+def _mark_origin(path: Path, backup_origin: LedgerOrigin) -> None:
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        database_file.mark(connection, made)
+        database_file.mark_origin(connection, backup_origin)
 
 
-async def _in_thread(path: Path, turn: _Turn, work: Callable[[], T]) -> T:
+async def _in_thread(path: Path, limiter: _FastLimiter, work: Callable[[], T]) -> T:
     """Run blocking work to its end, also when the caller is cancelled meanwhile; SQLite's errors become ours."""
     try:
-        return await trio.to_thread.run_sync(work, limiter=cast(trio.CapacityLimiter, turn))
+        return await trio.to_thread.run_sync(work, limiter=cast(trio.CapacityLimiter, limiter))
     except (sqlite3.Error, OSError) as error:
-        raise database_file.translated(path, error) from error
+        raise database_file.to_ledger_error(path, error) from error

@@ -18,10 +18,10 @@ from node.ledger.protocol import LedgerError, LedgerLocked
 from node.ledger.sqlite.write_ahead_log import LogPosition
 
 _HOLDER_BYTES = 32
-_KNOWN_BYTES = 128
+_WATERMARK_BYTES = 128
 
 
-class Known(NamedTuple):
+class Watermark(NamedTuple):
     """What a ledger's file held at least.
 
     `changes`: the change counter in its header, which only grows; `last_row`: the number of its newest row; `log`:
@@ -53,42 +53,42 @@ class LedgerLock:
                 f"Cannot open {ledger}: another agent (process {holder}) is using this data directory. "
                 "Stop it, or give this agent its own directory."
             ) from error
-        self.known = _parsed(os.pread(self._fd, _KNOWN_BYTES, _HOLDER_BYTES))
+        self.watermark = _parse_watermark(os.pread(self._fd, _WATERMARK_BYTES, _HOLDER_BYTES))
         """None: nothing is known."""
         with suppress(OSError):  # The disk may be full. The lock works all the same, as this text is only for people.
             os.pwrite(self._fd, f"{os.getpid():<{_HOLDER_BYTES - 1}}\n".encode(), 0)
 
-    def remember(self, known: Known) -> None:
+    def save_watermark(self, watermark: Watermark) -> None:
         """Write down what the ledger holds. On a full disk the former record may stay, which only expects less."""
         with suppress(OSError):
-            os.pwrite(self._fd, _written(known), _HOLDER_BYTES)
-            self.known = known
+            os.pwrite(self._fd, _format_watermark(watermark), _HOLDER_BYTES)
+            self.watermark = watermark
 
-    def remember_for_good(self, known: Known) -> None:
+    def sync_watermark(self, watermark: Watermark) -> None:
         """Write down less than before, and sync it; where that can't be, nothing is known any more. OSError."""
         try:
-            os.pwrite(self._fd, _written(known), _HOLDER_BYTES)
+            os.pwrite(self._fd, _format_watermark(watermark), _HOLDER_BYTES)
             os.fsync(self._fd)
-            self.known = known
+            self.watermark = watermark
         except OSError:
             os.truncate(self._fd, 0)
-            self.known = None
+            self.watermark = None
 
     def close(self) -> None:
         """Let others have the ledger."""
         os.close(self._fd)
 
 
-def _written(known: Known) -> bytes:
-    log = known.log
-    text = f"{known.changes} {known.last_row} {log.salts.hex()} {log.frames} {log.commits} {log.checksum}"
-    return f"{text:<{_KNOWN_BYTES - 1}}\n".encode()
+def _format_watermark(watermark: Watermark) -> bytes:
+    log = watermark.log
+    text = f"{watermark.changes} {watermark.last_row} {log.salts.hex()} {log.frames} {log.commits} {log.checksum}"
+    return f"{text:<{_WATERMARK_BYTES - 1}}\n".encode()
 
 
-def _parsed(line: bytes) -> Known | None:
+def _parse_watermark(line: bytes) -> Watermark | None:
     try:
         changes, last_row, salts, frames, commits, checksum = line.decode("ascii").split()
         log = LogPosition(bytes.fromhex(salts), int(frames), int(commits), int(checksum))
-        return Known(int(changes), int(last_row), log)
+        return Watermark(int(changes), int(last_row), log)
     except ValueError:
         return None

@@ -49,26 +49,26 @@ def _salvage(path: Path) -> Salvaged:
         connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         records: dict[int, tuple[Any, ...]] = {}
         for direction in ("", " DESC"):
-            records |= {row[0]: row for row in _as_far_as_possible(connection, _BY_TABLE + direction)}
+            records |= {row[0]: row for row in _rows_until_error(connection, _BY_TABLE + direction)}
         named: dict[int, tuple[Any, ...]] = {}
         for direction in ("", " DESC"):
-            named |= {row[0]: row for row in _as_far_as_possible(connection, _BY_INDEX + direction)}
+            named |= {row[0]: row for row in _rows_until_error(connection, _BY_INDEX + direction)}
         for number in named.keys() - records.keys():
-            records |= {row[0]: row for row in _as_far_as_possible(connection, _BY_NUMBER, number)}
+            records |= {row[0]: row for row in _rows_until_error(connection, _BY_NUMBER, number)}
     rows: dict[str, dict[str, bytes]] = {}
     for number in sorted(records):  # of two rows of a name the newer one counts
         with suppress(UnicodeDecodeError, AttributeError, TypeError):
             _, table, key, value = records[number]
-            row = database_file.checked(number, table.decode(), key.decode(), value)
+            row = database_file.verify_row(number, table.decode(), key.decode(), value)
             if row.whole:
                 rows.setdefault(row.table, {})[row.key] = row.value
     names = {f"{_text(table)}/{_text(key)}" for _, table, key, *_ in (*named.values(), *records.values())}
     return Salvaged(rows, tuple(sorted(names - {f"{table}/{key}" for table, keys in rows.items() for key in keys})))
 
 
-def _as_far_as_possible(connection: sqlite3.Connection, question: str, *values: int) -> Iterator[tuple[Any, ...]]:
+def _rows_until_error(connection: sqlite3.Connection, query: str, *values: int) -> Iterator[tuple[Any, ...]]:
     with suppress(sqlite3.Error):
-        yield from connection.execute(question, values)
+        yield from connection.execute(query, values)
 
 
 def _text(value: object) -> str:

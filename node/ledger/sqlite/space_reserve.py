@@ -13,7 +13,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-SPARE_BYTES = 4 << 20
+RESERVE_BYTES = 4 << 20
 STEP_BYTES = 128 << 10
 """The part of the reserve that is freed at a time. It is used at once, as other programs could take free space."""
 
@@ -21,18 +21,18 @@ STEP_BYTES = 128 << 10
 class SpaceReserve:
     """A file of zeros. Blocking calls of some microseconds."""
 
-    def __init__(self, path: Path, size_bytes: int = SPARE_BYTES) -> None:
+    def __init__(self, path: Path, size_bytes: int = RESERVE_BYTES) -> None:
         self._path = path
         self._size_bytes = size_bytes
         self.waiting = False
         """Whether a commit waits for space although the reserve is used up."""
 
-    def is_whole(self) -> bool:
-        return self._left() == self._size_bytes
+    def is_intact(self) -> bool:
+        return self._remaining_bytes() == self._size_bytes
 
-    def give(self) -> bool:
+    def release_step(self) -> bool:
         """Free a step of it for the next commit; False: nothing is left. Raises OSError."""
-        left = self._left()
+        left = self._remaining_bytes()
         if left:
             try:
                 os.truncate(self._path, max(0, left - STEP_BYTES))
@@ -45,7 +45,7 @@ class SpaceReserve:
 
     def refill(self) -> bool:
         """Set aside what is missing, all or nothing; False: the disk has no room for it."""
-        left = self._left()
+        left = self._remaining_bytes()
         if left == self._size_bytes:
             return True
         try:
@@ -62,16 +62,16 @@ class SpaceReserve:
             os.close(descriptor)
         return True
 
-    def rewrite(self) -> None:
+    def test_write(self) -> None:
         """Write a zero over a zero, as a test of the disk; raises OSError where it refuses writes."""
-        if self._left():
+        if self._remaining_bytes():
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             try:
                 os.pwrite(descriptor, b"\0", 0)
             finally:
                 os.close(descriptor)
 
-    def _left(self) -> int:
+    def _remaining_bytes(self) -> int:
         try:
             return self._path.stat().st_size
         except FileNotFoundError:

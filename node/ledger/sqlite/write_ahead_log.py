@@ -66,10 +66,10 @@ class LogReader:
         if header[16:24] != self._end.salts:
             self._end = LogPosition(header[16:24], checksum=crc32(header))
             self.changes_before = self._changes
-        self._read_on(FRAME_HEADER_BYTES + int.from_bytes(header[8:12]), frames_max)
+        self._read_new_frames(FRAME_HEADER_BYTES + int.from_bytes(header[8:12]), frames_max)
         return self._end
 
-    def _read_on(self, frame_bytes: int, frames_max: int | None) -> None:
+    def _read_new_frames(self, frame_bytes: int, frames_max: int | None) -> None:
         salts, frames, commits, checksum = self._end
         while True:
             chunk = os.pread(self._fd, FRAMES_READ * frame_bytes, HEADER_BYTES + frames * frame_bytes)
@@ -93,7 +93,7 @@ class LogReader:
             self._fd = -1
 
 
-def is_whole(path: Path) -> bool:
+def is_intact(path: Path) -> bool:
     """Whether this is a log up to the end of some commit, as SQLite wrote it: the log of a ledger that was copied."""
     data = path.read_bytes()
     header, ended = data[:HEADER_BYTES], False
@@ -105,7 +105,7 @@ def is_whole(path: Path) -> bool:
         frame = data[start : start + frame_bytes]
         if frame[8:16] != header[16:24]:  # of an earlier log, which this one has not reached yet
             break
-        sums = _add_up(header, frame[:8] + frame[FRAME_HEADER_BYTES:], sums)
+        sums = _wal_checksum(header, frame[:8] + frame[FRAME_HEADER_BYTES:], sums)
         if struct.unpack(">2I", frame[16:24]) != sums:
             return False
         ended = frame[4:8] != _NO_COMMIT
@@ -114,14 +114,14 @@ def is_whole(path: Path) -> bool:
 
 def _is_header(data: bytes) -> bool:
     """Whether SQLite takes this for the beginning of a log."""
-    return len(data) == HEADER_BYTES and struct.unpack(">2I", data[24:]) == _add_up(data, data[:24], (0, 0))
+    return len(data) == HEADER_BYTES and struct.unpack(">2I", data[24:]) == _wal_checksum(data, data[:24], (0, 0))
 
 
-def _add_up(header: bytes, data: bytes, sums: tuple[int, int]) -> tuple[int, int]:
+def _wal_checksum(header: bytes, data: bytes, sums: tuple[int, int]) -> tuple[int, int]:
     """Go on with SQLite's checksum: word by word, crosswise."""
-    order = ">" if header[3:4] == b"\x83" else "<"
+    byte_order = ">" if header[3:4] == b"\x83" else "<"
     first, second = sums
-    for one, other in struct.iter_unpack(f"{order}2I", data):
-        first = (first + one + second) & 0xFFFFFFFF
-        second = (second + other + first) & 0xFFFFFFFF
+    for even_word, odd_word in struct.iter_unpack(f"{byte_order}2I", data):
+        first = (first + even_word + second) & 0xFFFFFFFF
+        second = (second + odd_word + first) & 0xFFFFFFFF
     return first, second

@@ -14,20 +14,20 @@ import trio
 from node.base.errors import Busy, PeerError, PeerRefused
 from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage, EventQuery
-from node.peers.events.feed import Feed
+from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog, EventsUnreadable
-from node.peers.rpc import Peers, of_all
+from node.peers.rpc import Peers, call_all
 
 METHOD = "events"
 CALL_TIMEOUT_S = 2.0
 WAIT_S_MAX = 30.0
-CATCH_UP = 1_000
-SIGHTINGS = 500
+CATCH_UP_PAGE = 1_000
+DEDUP_WINDOW = 500
 """How many of the last events that several nodes see are compared with new ones."""
-BEAT_S = 15.0
+HEARTBEAT_S = 15.0
 RETRY_S = 1.0
 
-Followed = list[tuple[Event, str]]
+EventBatch = list[tuple[Event, str]]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_query = msgspec.msgpack.Decoder(EventQuery).decode
@@ -47,69 +47,71 @@ class ClusterEvents:
     """As one node sees them. `alive` names the other nodes that can be asked, `members` all that there are."""
 
     def __init__(
-        self, own: EventLog, peers: Peers, alive: Callable[[], Sequence[str]], members: Callable[[], Iterable[str]]
+        self, local: EventLog, peers: Peers, alive: Callable[[], Sequence[str]], members: Callable[[], Iterable[str]]
     ) -> None:
-        self.own = own
+        self.local = local
         self._peers = peers
         self._members = members
         self._nodes: Callable[[], list[str]] = lambda: [peers.name, *alive()]
-        self._feed = Feed(self._nodes, self._ask)
+        self._feed = EventFeed(self._nodes, self._fetch_page)
         self.run = self._feed.run
         """Serves followers, until cancelled."""
         peers.register(METHOD, self._on_call)
 
     async def page(
-        self, wanted: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
+        self, event_filter: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
     ) -> tuple[list[Event], list[str]]:
         """Return the first events after the cursor (`newest`: the last), and the nodes that did not answer.
 
         The cursor goes on behind them.
         """
-        seen = await self._sightings(cursor) if not newest else set()
-        gathered = await self._gather(wanted, cursor, limit, newest=newest)
+        seen = await self._delivered_keys(cursor) if not newest else set()
+        gathered = await self._gather(event_filter, cursor, limit, newest=newest)
         for event in gathered.events:
-            cursor.took(event.source, event.position)
+            cursor.mark_read(event.source, event.position)
         for node, until in gathered.until.items():
             cursor.complete(node, until)
-        return _once(gathered.events, seen), gathered.missing
+        return _deduplicate(gathered.events, seen), gathered.missing
 
-    async def follow(self, wanted: EventFilter, cursor: Cursor) -> AsyncGenerator[Followed, None]:
+    async def follow(self, event_filter: EventFilter, cursor: Cursor) -> AsyncGenerator[EventBatch, None]:
         """Yield everything after the cursor, each event with the cursor behind it; an empty list now and then."""
-        seen, more = await self._sightings(cursor), True
-        with self._feed.followed() as place:
-            while not self.own.ending:
-                if more or self._feed.lacks(cursor):
-                    gathered = await self._gather(wanted, cursor, CATCH_UP)
+        seen, more = await self._delivered_keys(cursor), True
+        with self._feed.subscribe() as reader:
+            while not self.local.is_finishing:
+                if more or self._feed.has_gap(cursor):
+                    gathered = await self._gather(event_filter, cursor, CATCH_UP_PAGE)
                     more = gathered.more
-                    if followed := _stepwise(_once(gathered.events, seen), gathered.until, cursor):
-                        yield followed
-                    elif self._feed.lacks(cursor):  # The nodes that have them do not answer.
+                    if batch := _with_cursors(_deduplicate(gathered.events, seen), gathered.until, cursor):
+                        yield batch
+                    elif self._feed.has_gap(cursor):  # The nodes that have them do not answer.
                         await trio.sleep(RETRY_S)
                     continue
-                followed = []
-                for event in place.take():
+                batch = []
+                for event in reader.take():
                     if event.position > cursor.position(event.source):
-                        cursor.took(event.source, event.position)
-                        if wanted.takes(event) and _once([event], seen):
-                            followed.append((event, str(cursor)))
+                        cursor.mark_read(event.source, event.position)
+                        if event_filter.matches(event) and _deduplicate([event], seen):
+                            batch.append((event, str(cursor)))
                 self._feed.advance(cursor)
-                if followed or not await self._feed.wait(BEAT_S):
-                    yield followed
+                if batch or not await self._feed.wait(HEARTBEAT_S):
+                    yield batch
 
     def finish(self) -> None:
         """End what followers wait for: the agent ends."""
-        self.own.finish()
+        self.local.finish()
         self._feed.finish()
 
-    async def _gather(self, wanted: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False) -> _Gathered:
+    async def _gather(
+        self, event_filter: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
+    ) -> _Gathered:
         nodes = self._nodes()
         for node in {*nodes, *self._members()}:
             cursor.complete(node, cursor.position(node))  # Also for nodes that are away: they go on from there.
 
-        answers = await of_all(
-            nodes, lambda node: self._ask(node, EventQuery(wanted, cursor.position(node), limit, newest))
+        responses = await call_all(
+            nodes, lambda node: self._fetch_page(node, EventQuery(event_filter, cursor.position(node), limit, newest))
         )
-        pages = {node: page for node, page in answers.items() if page is not None}
+        pages = {node: page for node, page in responses.items() if page is not None}
         missing = sorted(set(nodes) - set(pages))
         events = sorted((event for page in pages.values() for event in page.events), key=_position)
         until = {node: page.until for node, page in pages.items()}
@@ -120,16 +122,16 @@ class ClusterEvents:
             until[event.source] = event.position - 1
         return _Gathered(events[:limit], until, missing, more or len(events) > limit)
 
-    async def _ask(self, node: str, query: EventQuery) -> EventPage | None:
+    async def _fetch_page(self, node: str, query: EventQuery) -> EventPage | None:
         if node == self._peers.name:
             try:
-                page = await self.own.read(query)
+                page = await self.local.from_metadata(query)
             except EventsUnreadable:
                 return None
         else:
             try:
-                answer = await self._peers.call(node, METHOD, _encode(query), query.wait_s + CALL_TIMEOUT_S)
-                page = _decode_page(answer)
+                response = await self._peers.call(node, METHOD, _encode(query), query.wait_s + CALL_TIMEOUT_S)
+                page = _decode_page(response)
             except (PeerError, Busy, msgspec.DecodeError):
                 return None
         return EventPage([msgspec.structs.replace(event, source=node) for event in page.events], page.until)
@@ -138,26 +140,26 @@ class ClusterEvents:
         query = _decode_query(payload)
         limit, wait_s = min(query.limit, PAGE_MAX), min(query.wait_s, WAIT_S_MAX)
         try:
-            return _encode(await self.own.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
+            return _encode(await self.local.from_metadata(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
         except EventsUnreadable as error:
             raise PeerRefused(self._peers.name, str(error)) from None
 
-    async def _sightings(self, cursor: Cursor) -> set[str]:
+    async def _delivered_keys(self, cursor: Cursor) -> set[str]:
         """Return the keys of what several nodes see and the reader has been told, as far as this node has seen it."""
-        query = EventQuery(EventFilter(kinds=("node", "token")), limit=SIGHTINGS, newest=True)
+        query = EventQuery(EventFilter(kinds=("node", "token")), limit=DEDUP_WINDOW, newest=True)
         try:
-            known = (await self.own.read(query)).events
+            known = (await self.local.from_metadata(query)).events
         except EventsUnreadable:
             return set()
-        told = cursor.position(self._peers.name)
-        return {event.notice.key for event in known if event.notice.key and event.position <= told}
+        delivered_until = cursor.position(self._peers.name)
+        return {event.notice.key for event in known if event.notice.key and event.position <= delivered_until}
 
 
 def _position(event: Event) -> int:
     return event.position
 
 
-def _once(events: Iterable[Event], seen: set[str]) -> list[Event]:
+def _deduplicate(events: Iterable[Event], seen: set[str]) -> list[Event]:
     """Leave out events that another node has reported already."""
     unseen = []
     for event in events:
@@ -169,14 +171,14 @@ def _once(events: Iterable[Event], seen: set[str]) -> list[Event]:
     return unseen
 
 
-def _stepwise(events: Iterable[Event], until: dict[str, int], cursor: Cursor) -> Followed:
+def _with_cursors(events: Iterable[Event], until: dict[str, int], cursor: Cursor) -> EventBatch:
     """Pair each of all nodes' events, in order, with the cursor behind it; leave the cursor behind all."""
-    followed = []
+    batch = []
     for event in events:
         for node, end in until.items():
             cursor.complete(node, min(end, event.position - 1))
-        cursor.took(event.source, event.position)
-        followed.append((event, str(cursor)))
+        cursor.mark_read(event.source, event.position)
+        batch.append((event, str(cursor)))
     for node, end in until.items():
         cursor.complete(node, end)
-    return followed
+    return batch

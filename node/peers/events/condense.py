@@ -10,14 +10,14 @@ from collections.abc import Iterable
 import msgspec
 
 from scheduler.model.notice import Notice
-from scheduler.model.ranges import joined
+from scheduler.model.ranges import union_ranges
 
-Told = tuple[float, Notice]
+TimedNotice = tuple[float, Notice]
 
 
-def condense(told: Iterable[Told]) -> list[Told]:
+def condense(notices: Iterable[TimedNotice]) -> list[TimedNotice]:
     """Return (when, notice) pairs with those of one job's single tasks joined that say the same."""
-    condensed: list[Told] = []
+    condensed: list[TimedNotice] = []
     groups: dict[Notice, int] = {}
     tasks: dict[int, list[tuple[int, int]]] = {}
     states: dict[int, str] = {}
@@ -25,24 +25,27 @@ def condense(told: Iterable[Told]) -> list[Told]:
     """Where the last event of a task is, and (index -1) the last one of the whole job."""
     newest: dict[int, int] = {}
     """Where the last of all events of a job is: the one that ended it stays behind that."""
-    for unix_s, notice in told:
+    for unix_s, notice in notices:
         if len(notice.tasks) != 1 or notice.tasks[0][0] != notice.tasks[0][1]:
             last[notice.job, -1] = newest[notice.job] = len(condensed)
             condensed.append((unix_s, notice))
             continue
         index = notice.tasks[0][0]
-        alike = msgspec.structs.replace(notice, tasks=(), state="")
-        place = groups.get(alike, -1)
+        group_key = msgspec.structs.replace(notice, tasks=(), state="")
+        position = groups.get(group_key, -1)
         before = max(last.get((notice.job, index), -1), last.get((notice.job, -1), -1))
-        if place <= before or (notice.state and place < newest[notice.job]):
-            place = groups[alike] = len(condensed)
+        if position <= before or (notice.state and position < newest[notice.job]):
+            position = groups[group_key] = len(condensed)
             condensed.append((unix_s, notice))
-        last[notice.job, index] = place
-        newest[notice.job] = max(place, newest.get(notice.job, -1))
-        tasks.setdefault(place, []).append((index, index))
-        states[place] = notice.state or states.get(place, "")
-    for place, own in tasks.items():
-        if len(own) > 1:
-            unix_s, notice = condensed[place]
-            condensed[place] = unix_s, msgspec.structs.replace(notice, tasks=joined(own), state=states[place])
+        last[notice.job, index] = position
+        newest[notice.job] = max(position, newest.get(notice.job, -1))
+        tasks.setdefault(position, []).append((index, index))
+        states[position] = notice.state or states.get(position, "")
+    for position, task_ranges in tasks.items():
+        if len(task_ranges) > 1:
+            unix_s, notice = condensed[position]
+            condensed[position] = (
+                unix_s,
+                msgspec.structs.replace(notice, tasks=union_ranges(task_ranges), state=states[position]),
+            )
     return condensed

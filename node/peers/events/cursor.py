@@ -15,12 +15,12 @@ import msgspec
 from node.base.errors import InvalidValue
 
 TEXT_LENGTH_MAX = 60_000
-AWAY_US = 30_000_000
+LAG_MAX_US = 30_000_000
 """Nodes this far behind most others are listed, rather than have the common position wait for them."""
 _TEXT = re.compile(r"(\d{1,18})((?:\.[a-z0-9-]{1,63}\.-?\d{1,18})*)", re.ASCII)
 
 
-class _Standing(msgspec.Struct):
+class _NodePosition(msgspec.Struct):
     last: int
     until: int
 
@@ -30,7 +30,7 @@ class Cursor:
 
     def __init__(self, base: int = 0) -> None:
         self._base = base
-        self._nodes: dict[str, _Standing] = {}
+        self._nodes: dict[str, _NodePosition] = {}
 
     @classmethod
     def parse(cls, text: str) -> Cursor:
@@ -41,25 +41,25 @@ class Cursor:
         cursor = cls(int(match[1]))
         words = match[2].split(".")[1:]
         for name, distance in zip(words[::2], words[1::2], strict=True):
-            cursor.took(name, max(0, cursor._base + int(distance)))
+            cursor.mark_read(name, max(0, cursor._base + int(distance)))
         return cursor
 
     def position(self, node: str) -> int:
         """Return the position up to which he has all events of a node."""
         return self._nodes[node].until if node in self._nodes else self._base
 
-    def took(self, node: str, position: int) -> None:
-        self._nodes[node] = _Standing(position, position)
+    def mark_read(self, node: str, position: int) -> None:
+        self._nodes[node] = _NodePosition(position, position)
 
     def complete(self, node: str, until: int) -> None:
         """There is nothing more for him up to this position."""
-        standing = self._nodes.setdefault(node, _Standing(self._base, self._base))
-        standing.until = max(standing.until, until)
+        node_position = self._nodes.setdefault(node, _NodePosition(self._base, self._base))
+        node_position.until = max(node_position.until, until)
 
     def __str__(self) -> str:
         ends = sorted(each.until for each in self._nodes.values()) or [self._base]
         middle = ends[len(ends) // 2]
-        base = next(end for end in ends if end > middle - AWAY_US)
+        base = next(end for end in ends if end > middle - LAG_MAX_US)
         listed = (
             f".{name}.{each.until - base}"
             for name, each in sorted(self._nodes.items())

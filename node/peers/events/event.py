@@ -36,7 +36,7 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
     kinds: tuple[str, ...] = ()
     since_unix_s: float = 0.0
 
-    def takes(self, event: Event) -> bool:
+    def matches(self, event: Event) -> bool:
         notice = event.notice
         return (
             self.owner in ("", notice.owner)
@@ -56,7 +56,7 @@ class EventQuery(msgspec.Struct, frozen=True, array_like=True):
     `wait_s`: where there are none, wait so long for the first.
     """
 
-    wanted: EventFilter = EventFilter()
+    event_filter: EventFilter = EventFilter()
     after: int = 0
     limit: int = PAGE_MAX
     newest: bool = False

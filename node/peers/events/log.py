@@ -20,9 +20,9 @@ import trio
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.host.set_aside import set_aside
-from node.peers.events.condense import Told, condense
+from node.peers.events.condense import TimedNotice, condense
 from node.peers.events.event import Event, EventFilter, EventPage, EventQuery
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 GATHER_S = 0.1
 WAITING_MAX = 50_000
@@ -31,8 +31,8 @@ OTHER_EVENTS_SHARE = 5
 """Events without a job have a bound of their own, this many times smaller, so that those of many jobs don't push them
 out.
 """
-TIDY_EVENTS = 1_000
-TIDY_S = 600.0
+PRUNE_EVENTS = 1_000
+PRUNE_INTERVAL_S = 600.0
 DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """The last one: its tables are not ours."""
 
@@ -49,7 +49,7 @@ CREATE INDEX IF NOT EXISTS event_job ON event (job);
 """
 # The exclusive lock keeps SQLite from mapping a file, which would end the agent on a full btrfs (node/ledger).
 _INSERT = "INSERT INTO event VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
-_TIDY = """
+_PRUNE = """
 DELETE FROM event WHERE {events} AND position <= (
     SELECT position FROM event WHERE {events} ORDER BY position DESC LIMIT 1 OFFSET ?
 )
@@ -60,7 +60,7 @@ log = logs.get("events")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Notice).decode
 T = TypeVar("T")
-Tell = Callable[[Sequence[Notice]], None]
+EventSink = Callable[[Sequence[Notice]], None]
 
 
 class EventsUnreadable(NodeError):
@@ -80,19 +80,19 @@ class EventLog:
         keep_s: float = 7 * 86_400.0,
         events_max: int = 100_000,
         clock: Callable[[], float] = time.time,
-        kept_by: Tell | None = None,
+        forward_to: EventSink | None = None,
         node: str = "",
     ) -> None:
         self._clock = clock
-        self._kept_by = kept_by
+        self._forward_to = forward_to
         self._keep_s = keep_s
         self._events_max = events_max
-        self._turn = trio.CapacityLimiter(1)
-        self._told: list[Told] = []
+        self._limiter = trio.CapacityLimiter(1)
+        self._pending: list[TimedNotice] = []
         self._dropped = 0
         self._writing = False
         self._flushing = trio.Lock()
-        self.ending = False
+        self.is_finishing = False
         self._wake = trio.Event()
         self._written = trio.Event()
         self._database, damage = _open(path)
@@ -100,50 +100,50 @@ class EventLog:
         self._complete = self._last
         """All events up to this position are in the file."""
         if damage:
-            text = phrase("earlier events were lost", damage)
-            self.tell([Notice(NoticeKind.EVENTS_LOST, text, node=node)])
+            text = format_notice_text("earlier events were lost", damage)
+            self.emit([Notice(NoticeKind.EVENTS_LOST, text, node=node)])
 
-    def tell(self, notices: Sequence[Notice]) -> None:
-        if self._kept_by is not None:
-            self._kept_by(notices)
+    def emit(self, notices: Sequence[Notice]) -> None:
+        if self._forward_to is not None:
+            self._forward_to(notices)
             return
-        if len(self._told) >= WAITING_MAX:
+        if len(self._pending) >= WAITING_MAX:
             self._dropped += len(notices)
             return
         unix_s = self._clock()
-        self._told += ((unix_s, notice) for notice in notices)
+        self._pending += ((unix_s, notice) for notice in notices)
         self._wake.set()
 
     async def run(self) -> None:
-        untidy, tidied_s = 0, trio.current_time()
+        unpruned, pruned_s = 0, trio.current_time()
         try:
             while True:
-                with trio.move_on_after(TIDY_S):
+                with trio.move_on_after(PRUNE_INTERVAL_S):
                     await self._wake.wait()
                     await trio.sleep(GATHER_S)
-                untidy += await self.flush()
-                if untidy >= TIDY_EVENTS or trio.current_time() - tidied_s >= TIDY_S:
-                    untidy, tidied_s = 0, trio.current_time()
-                    await self._in_turn(self._tidy)
+                unpruned += await self.flush()
+                if unpruned >= PRUNE_EVENTS or trio.current_time() - pruned_s >= PRUNE_INTERVAL_S:
+                    unpruned, pruned_s = 0, trio.current_time()
+                    await self._in_thread(self._prune)
         finally:
             self.close()
 
     def close(self) -> None:
         """Write what was told, and let go of the file. `run` does so at its end."""
-        self._write(self._take())
+        self._write(self._take_pending())
         self._database.close()
 
     def finish(self) -> None:
         """Keep nobody waiting any more: the agent ends."""
-        self.ending = True
+        self.is_finishing = True
         self._written.set()
 
     async def flush(self) -> int:
         """Write what was told so far; return how many events it has become."""
         async with self._flushing:
-            events = self._take()
+            events = self._take_pending()
             with trio.CancelScope(shield=True):  # What was taken is nowhere else.
-                await self._in_turn(self._write, events)
+                await self._in_thread(self._write, events)
             self._writing = False
             if events:
                 self._complete = events[-1].position
@@ -151,40 +151,40 @@ class EventLog:
                 self._written = trio.Event()
         return len(events)
 
-    async def read(self, query: EventQuery) -> EventPage:
+    async def from_metadata(self, query: EventQuery) -> EventPage:
         """Return a page of what is wanted; where there is nothing, once there is something or the time is over. Raises
         EventsUnreadable."""
         written = self._written
         page = await self._read(query)
         with trio.move_on_after(query.wait_s):
-            while not page.events and query.wait_s and not self.ending:
+            while not page.events and query.wait_s and not self.is_finishing:
                 await written.wait()
                 written = self._written
                 page = await self._read(query)
         return page
 
     async def _read(self, query: EventQuery) -> EventPage:
-        if not self._told and not self._writing:
+        if not self._pending and not self._writing:
             # What comes from now on stands behind this, whatever becomes of the clock.
             self._last = self._complete = max(self._last, int(self._clock() * 1e6) - 1)
         until = self._complete
-        events = await self._in_turn(self._select, query, until)
-        cut = len(events) == query.limit > 0 and not query.newest
-        return EventPage(events, events[-1].position if cut else until)
+        events = await self._in_thread(self._select, query, until)
+        is_truncated = len(events) == query.limit > 0 and not query.newest
+        return EventPage(events, events[-1].position if is_truncated else until)
 
-    def _take(self) -> list[Event]:
+    def _take_pending(self) -> list[Event]:
         """Give positions to what was told."""
         events = []
-        for unix_s, notice in condense(self._told):
+        for unix_s, notice in condense(self._pending):
             self._last = max(self._last + 1, int(unix_s * 1e6))
             events.append(Event(self._last, unix_s, notice))
-        self._told = []
+        self._pending = []
         self._wake = trio.Event()
         self._writing = bool(events)
         return events
 
-    async def _in_turn(self, work: Callable[..., T], *arguments: object) -> T:
-        return await trio.to_thread.run_sync(work, *arguments, limiter=self._turn)
+    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+        return await trio.to_thread.run_sync(work, *arguments, limiter=self._limiter)
 
     # --- in the thread
 
@@ -198,14 +198,14 @@ class EventLog:
         except sqlite3.Error as error:
             log.warning("cannot write events; dropping them", count=len(events), why=str(error))
 
-    def _tidy(self) -> None:
+    def _prune(self) -> None:
         with suppress(sqlite3.Error), self._database:
             self._database.execute("DELETE FROM event WHERE position < ?", [int((self._clock() - self._keep_s) * 1e6)])
-            self._database.execute(_TIDY.format(events="job > 0"), [self._events_max])
-            self._database.execute(_TIDY.format(events="job = 0"), [self._events_max // OTHER_EVENTS_SHARE])
+            self._database.execute(_PRUNE.format(events="job > 0"), [self._events_max])
+            self._database.execute(_PRUNE.format(events="job = 0"), [self._events_max // OTHER_EVENTS_SHARE])
 
     def _select(self, query: EventQuery, until: int) -> list[Event]:
-        where, values = _condition(query.wanted)
+        where, values = _condition(query.event_filter)
         order = "DESC" if query.newest else "ASC"
         text = f"SELECT position, unix_s, notice FROM event WHERE {where} ORDER BY position {order} LIMIT ?"  # noqa: S608
         try:
@@ -218,25 +218,28 @@ class EventLog:
 
 
 def _row(event: Event) -> tuple[int, float, int, str, str, str, str, bytes]:
-    told = event.notice
-    about = told.job, told.owner, told.node, told.service, told.kind
-    return event.position, event.unix_s, *about, _encode(told)
+    notice = event.notice
+    about = notice.job, notice.owner, notice.node, notice.service, notice.kind
+    return event.position, event.unix_s, *about, _encode(notice)
 
 
-def _condition(wanted: EventFilter) -> tuple[str, list[object]]:
+def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:
     """Return what `EventFilter.takes` says as SQL; the first two values are the positions between which to look."""
 
     def parts() -> Iterator[tuple[str, tuple[object, ...]]]:
         for name in ("owner", "job", "node", "service"):
-            if value := getattr(wanted, name):
+            if value := getattr(event_filter, name):
                 yield f"{name} = ?", (value,)
-        if wanted.since_unix_s:
+        if event_filter.since_unix_s:
             # Positions are never behind the clock, and have an index.
-            yield "position >= ? AND unix_s >= ?", (int(wanted.since_unix_s * 1e6), wanted.since_unix_s)
-        if wanted.kinds:
+            yield "position >= ? AND unix_s >= ?", (int(event_filter.since_unix_s * 1e6), event_filter.since_unix_s)
+        if event_filter.kinds:
             each = "kind = ? OR substr(kind, 1, ?) = ?"
-            values = ((kind, len(kind) + 1, f"{kind}.") for kind in wanted.kinds)
-            yield f"({' OR '.join([each] * len(wanted.kinds))})", tuple(value for group in values for value in group)
+            values = ((kind, len(kind) + 1, f"{kind}.") for kind in event_filter.kinds)
+            yield (
+                f"({' OR '.join([each] * len(event_filter.kinds))})",
+                tuple(value for group in values for value in group),
+            )
 
     conditions = list(parts())
     where = " AND ".join(["position > ? AND position <= ?", *(text for text, _ in conditions)])

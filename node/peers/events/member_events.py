@@ -10,13 +10,13 @@ from collections.abc import Callable, Sequence
 from cluster import Member, MemberChanged, StateChanged, Status
 from scheduler.model.errors import BadMessage
 from scheduler.model.gossip import REPORT_KEY, decode_gossip
-from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.report import Report
-from scheduler.placement.requirements import stands_at
+from scheduler.placement.requirements import failover_host
 
-AWAY_MAX = 10_000
+ABSENT_MAX = 10_000
 
-_AWAY = {
+_ABSENCE_EVENTS = {
     Status.DOWN: (NoticeKind.NODE_DOWN, "agent is down but the host responds; its tasks continue"),
     Status.FAILED: (NoticeKind.NODE_LOST, "lost: the node is unreachable"),
     Status.LEFT: (NoticeKind.NODE_LEFT, "agent stopped; its tasks continue"),
@@ -24,58 +24,58 @@ _AWAY = {
 _REMOVED = (NoticeKind.NODE_LEFT, "removed from the cluster")
 
 
-class MemberNews:
+class MemberEvents:
     """For one node's gossip. `tell` receives the events."""
 
-    def __init__(self, tell: Callable[[Sequence[Notice]], None]) -> None:
-        self._tell = tell
-        self._away: dict[str, Member] = {}
+    def __init__(self, emit: Callable[[Sequence[Notice]], None]) -> None:
+        self._emit = emit
+        self._absent: dict[str, Member] = {}
         """As each was when it went."""
-        self._unproven: dict[str, Member] = {}
+        self._unconfirmed: dict[str, Member] = {}
         """Lost ones under whose names another agent speaks: its first report tells whether it only stands in."""
 
     def on_member(self, change: MemberChanged) -> None:
         """A member changed; one that this agent hears of for the first time is no news, whatever its state."""
-        member, former = change.member, self._away.get(change.member.name)
+        member, former = change.member, self._absent.get(change.member.name)
         if change.new is None:
-            self._unproven.pop(member.name, None)
-        elif member.state in _AWAY:
-            self._unproven.pop(member.name, None)
-            self._away[member.name] = member
-            if len(self._away) > AWAY_MAX:
-                del self._away[next(iter(self._away))]
+            self._unconfirmed.pop(member.name, None)
+        elif member.state in _ABSENCE_EVENTS:
+            self._unconfirmed.pop(member.name, None)
+            self._absent[member.name] = member
+            if len(self._absent) > ABSENT_MAX:
+                del self._absent[next(iter(self._absent))]
             if change.old is not None and (former is None or former.state is not member.state):
                 was = former.state if former is not None else change.old  # a stand-in that leaves was alive
                 removed = (was, member.state) == (Status.FAILED, Status.LEFT)
-                self._say(member, *(_REMOVED if removed else _AWAY[member.state]))
+                self._emit_event(member, *(_REMOVED if removed else _ABSENCE_EVENTS[member.state]))
         elif member.state is Status.ALIVE and former is not None:
             if former.state is Status.FAILED and former.address != member.address:
-                self._unproven[member.name] = member
+                self._unconfirmed[member.name] = member
             else:
-                self._is_back(member)
+                self._mark_back(member)
 
     def on_state(self, change: StateChanged) -> None:
         """A member told something of itself."""
-        if change.key != REPORT_KEY or change.value is None or change.name not in self._unproven:
+        if change.key != REPORT_KEY or change.value is None or change.name not in self._unconfirmed:
             return
-        member = self._unproven.pop(change.name)
-        if node := _stands_at(change.value):
-            self._say(member, NoticeKind.NODE_LOST, f"still lost: {node} has taken over its jobs")
+        member = self._unconfirmed.pop(change.name)
+        if node := _failover_node(change.value):
+            self._emit_event(member, NoticeKind.NODE_LOST, f"still lost: {node} has taken over its jobs")
         else:
-            self._is_back(member)
+            self._mark_back(member)
 
-    def _is_back(self, member: Member) -> None:
-        self._away.pop(member.name, None)
-        self._unproven.pop(member.name, None)
-        self._say(member, NoticeKind.NODE_BACK, "back")
+    def _mark_back(self, member: Member) -> None:
+        self._absent.pop(member.name, None)
+        self._unconfirmed.pop(member.name, None)
+        self._emit_event(member, NoticeKind.NODE_BACK, "back")
 
-    def _say(self, member: Member, kind: NoticeKind, text: str) -> None:
+    def _emit_event(self, member: Member, kind: NoticeKind, text: str) -> None:
         key = f"{member.name} {member.boot_epoch} {member.incarnation} {member.state}"
-        self._tell([Notice(kind, phrase(text), node=member.name, key=key)])
+        self._emit([Notice(kind, format_notice_text(text), node=member.name, key=key)])
 
 
-def _stands_at(report: bytes) -> str:
+def _failover_node(report: bytes) -> str:
     try:
-        return stands_at(decode_gossip(report, Report))
+        return failover_host(decode_gossip(report, Report))
     except BadMessage:  # the scheduler, which hears it too, complains
         return ""

@@ -24,9 +24,9 @@ FIRST_USER_ID = 1_900_000_000
 """Debian gives local users sub-ids up to 600,100,000, systemd its containers ids up to 1,879,048,191."""
 KEY_NAME = "cluster.key"
 UNITS = ("fofoca.service", "fofoca-containers.service")
-UNIT_FOLDER = Path("/etc/systemd/system")
+UNIT_DIRECTORY = Path("/etc/systemd/system")
 EXECUTABLE = "/usr/local/bin/fofoca"
-ANYWHERE = "192.0.2.1"
+DEFAULT_ROUTE_PROBE = "192.0.2.1"
 """An address that only the host's default route leads to (RFC 5737)."""
 HEADER = (
     "# Written by `fofoca cluster`. See config.md in the manual for all settings. "
@@ -37,9 +37,9 @@ HEADER = (
 def address_towards(host: str) -> str:
     """Return this host's address on its way to another, without sending anything; InvalidValue."""
     try:
-        family, kind, _, _, place = socket.getaddrinfo(host, 7946, type=socket.SOCK_DGRAM)[0]
+        family, kind, _, _, sockaddr = socket.getaddrinfo(host, 7946, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(place)
+            probe.connect(sockaddr)
             return str(probe.getsockname()[0])
     except OSError as error:
         raise InvalidValue(
@@ -52,7 +52,7 @@ def address_towards(host: str) -> str:
 def default_address() -> str:
     """Return this host's address on its default route; InvalidValue."""
     try:
-        return address_towards(ANYWHERE)
+        return address_towards(DEFAULT_ROUTE_PROBE)
     except InvalidValue:
         raise InvalidValue(
             "address",
@@ -71,9 +71,9 @@ def networks() -> tuple[str, ...]:
     return tuple(route["dst"] for route in json.loads(lines or b"[]") if route["dst"] != "default")
 
 
-def former_config(path: Path) -> AgentConfig:
+def existing_config(path: Path) -> AgentConfig:
     """Return what this host's agent was told so far; InvalidValue if it belongs to a cluster already."""
-    config = agent.load(path) if path.exists() else _first_config()
+    config = agent.load(path) if path.exists() else _initial_config()
     if config.cluster.seeds:
         raise InvalidValue(
             "config",
@@ -84,24 +84,24 @@ def former_config(path: Path) -> AgentConfig:
     return config
 
 
-def _first_config() -> AgentConfig:
+def _initial_config() -> AgentConfig:
     """The defaults, but beside what hosts have of their own: sub-ids of local users."""
     config = AgentConfig()
     return replace(config, runtime=replace(config.runtime, first_user_id=FIRST_USER_ID))
 
 
-def write(path: Path, former: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
+def write(path: Path, existing: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
     """Write configuration and key. Raises OSError."""
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     key_file = path.parent / KEY_NAME
     config = replace(
-        former,
-        node=replace(former.node, name=name or former.node.name, address=address),
-        cluster=replace(former.cluster, name=welcome.cluster, key_file=str(key_file), seeds=welcome.seeds),
-        gossip=replace(former.gossip, host=address, port=welcome.gossip_port),
-        api=replace(former.api, host=address, port=welcome.api_port),
-        runtime=replace(former.runtime, address_pool=welcome.address_pool),
-        network=replace(former.network, mode="routed" if welcome.routed else "nat"),
+        existing,
+        node=replace(existing.node, name=name or existing.node.name, address=address),
+        cluster=replace(existing.cluster, name=welcome.cluster, key_file=str(key_file), seeds=welcome.seeds),
+        gossip=replace(existing.gossip, host=address, port=welcome.gossip_port),
+        api=replace(existing.api, host=address, port=welcome.api_port),
+        runtime=replace(existing.runtime, address_pool=welcome.address_pool),
+        network=replace(existing.network, mode="routed" if welcome.routed else "nat"),
     )
     for file in (key_file, path):
         if file.exists():
@@ -127,16 +127,16 @@ def start_service() -> None:
         program = shutil.which("fofoca") or str(Path(sys.executable).with_name("fofoca"))
         for unit in UNITS:
             text = Path(__file__).with_name(unit).read_text().replace(EXECUTABLE, program)
-            write_durably(UNIT_FOLDER / unit, text.encode(), mode=0o644)
+            write_durably(UNIT_DIRECTORY / unit, text.encode(), mode=0o644)
         _systemctl("daemon-reload")
     _systemctl("enable", UNITS[0])
     _systemctl("restart", UNITS[0])
 
 
 def _systemctl(*arguments: str) -> None:
-    done = subprocess.run(["systemctl", "--quiet", *arguments], capture_output=True, text=True)
-    if done.returncode:
+    result = subprocess.run(["systemctl", "--quiet", *arguments], capture_output=True, text=True)
+    if result.returncode:
         raise NodeError(
-            f"`systemctl {' '.join(arguments)}` failed: {done.stderr.strip().removesuffix('.')}. "
+            f"`systemctl {' '.join(arguments)}` failed: {result.stderr.strip().removesuffix('.')}. "
             "Run `journalctl -u fofoca` for details."
         )

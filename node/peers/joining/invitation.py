@@ -77,16 +77,18 @@ class Invitation(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(self.id + self.secret).decode()
 
-    def seal(self, message: Newcomer | Welcome) -> bytes:
+    def encrypt(self, message: Newcomer | Welcome) -> bytes:
         """Return a message as only the other side can read it, after the invitation's id."""
         nonce = os.urandom(NONCE_BYTES)
-        sealed = AESGCM(self.secret).encrypt(nonce, msgspec.msgpack.encode(message), type(message).__name__.encode())
-        return self.id + nonce + sealed
+        encrypted = AESGCM(self.secret).encrypt(nonce, msgspec.msgpack.encode(message), type(message).__name__.encode())
+        return self.id + nonce + encrypted
 
-    def open(self, sealed: bytes, kind: type[Message]) -> Message:
+    def decrypt(self, encrypted: bytes, kind: type[Message]) -> Message:
         """Return the other side's message; InvalidValue where it is not sealed under this invitation."""
-        nonce, box = sealed[ID_BYTES : ID_BYTES + NONCE_BYTES], sealed[ID_BYTES + NONCE_BYTES :]
+        nonce, ciphertext = encrypted[ID_BYTES : ID_BYTES + NONCE_BYTES], encrypted[ID_BYTES + NONCE_BYTES :]
         try:
-            return msgspec.msgpack.decode(AESGCM(self.secret).decrypt(nonce, box, kind.__name__.encode()), type=kind)
+            return msgspec.msgpack.decode(
+                AESGCM(self.secret).decrypt(nonce, ciphertext, kind.__name__.encode()), type=kind
+            )
         except (InvalidTag, ValueError, msgspec.MsgspecError):
             raise InvalidValue("body", "(not shown)", "The message must be encrypted with this invitation.") from None

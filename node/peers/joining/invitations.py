@@ -19,9 +19,9 @@ from node.base.config.sections import join_address
 from node.base.errors import Busy, InvalidValue, NotPermitted
 from node.peers.joining.invitation import ID_BYTES, Invitation, Newcomer, Welcome
 
-LIVE_MAX = 1_000
+ACTIVE_MAX = 1_000
 SEEDS_MAX = 5
-GROWN_BY_BITS = 8
+SUPERNET_BITS = 8
 
 
 class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     members: Callable[[], Sequence[Mapping[str, Any]]]
     alive: Callable[[], Collection[str]]
     pools: Callable[[], Iterable[str]]
-    own_pool: str
+    local_pool: str
     routed: bool
     api_port: int
 
@@ -43,8 +43,8 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
 class _Given(msgspec.Struct):
     invitation: Invitation
     hosts: int
-    until: float
-    came: dict[tuple[str, str], Welcome] = msgspec.field(default_factory=dict)
+    expires_at: float
+    responses: dict[tuple[str, str], Welcome] = msgspec.field(default_factory=dict)
 
 
 class Invitations:
@@ -53,48 +53,48 @@ class Invitations:
     def __init__(self, facts: ClusterFacts, clock: Callable[[], float] = time.time) -> None:
         self._facts = facts
         self._clock = clock
-        self._given: dict[bytes, _Given] = {}
+        self._issued: dict[bytes, _Given] = {}
 
-    def make(self, hosts: int, valid_s: float) -> tuple[Invitation, float]:
+    def create(self, hosts: int, valid_s: float) -> tuple[Invitation, float]:
         """Return a new invitation for a number of hosts, and when it expires; Busy."""
-        self._forget()
-        if len(self._given) >= LIVE_MAX:
+        self._drop_expired()
+        if len(self._issued) >= ACTIVE_MAX:
             raise Busy(
-                f"Cannot create an invitation: this node already has {LIVE_MAX:,} active invitations. "
+                f"Cannot create an invitation: this node already has {ACTIVE_MAX:,} active invitations. "
                 "Wait for some to expire."
             )
         invitation, until = Invitation.new(), self._clock() + valid_s
-        self._given[invitation.id] = _Given(invitation, hosts, until)
+        self._issued[invitation.id] = _Given(invitation, hosts, until)
         return invitation, until
 
-    def answer(self, body: bytes) -> bytes:
+    def handle_join(self, body: bytes) -> bytes:
         """Answer a host; NotPermitted where its invitation does not hold (any more), InvalidValue."""
-        self._forget()
-        given = self._given.get(body[:ID_BYTES])
-        if given is None:
+        self._drop_expired()
+        issued = self._issued.get(body[:ID_BYTES])
+        if issued is None:
             raise NotPermitted(
                 "The invitation has expired or was not issued by this node. "
                 "Run `fofoca cluster invite` on this node to create one."
             )
-        newcomer = given.invitation.open(body, Newcomer)
+        newcomer = issued.invitation.decrypt(body, Newcomer)
         host = (newcomer.name, newcomer.address)
-        if host not in given.came:
-            if len(given.came) >= given.hosts:
+        if host not in issued.responses:
+            if len(issued.responses) >= issued.hosts:
                 raise NotPermitted(
-                    f"The invitation has already been used by its maximum number of hosts ({given.hosts}). "
+                    f"The invitation has already been used by its maximum number of hosts ({issued.hosts}). "
                     "Run `fofoca cluster invite` to create another."
                 )
-            given.came[host] = self._welcome(newcomer)
+            issued.responses[host] = self._welcome(newcomer)
         elif host in {(member["name"], member["host"]) for member in self._facts.members()}:
             raise NotPermitted(
                 f"Host {newcomer.name} has already joined with this invitation. "
                 "To join again, create another with `fofoca cluster invite`."
             )
-        return given.invitation.seal(given.came[host])
+        return issued.invitation.encrypt(issued.responses[host])
 
-    def _forget(self) -> None:
+    def _drop_expired(self) -> None:
         now = self._clock()
-        self._given = {id_: given for id_, given in self._given.items() if given.until > now}
+        self._issued = {id_: issued for id_, issued in self._issued.items() if issued.expires_at > now}
 
     def _welcome(self, newcomer: Newcomer) -> Welcome:
         alive = self._facts.alive()
@@ -114,19 +114,19 @@ class Invitations:
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """A pool beside this node's, as large, that no node has and that the host has no way to already."""
-        promised = [each.address_pool for given in self._given.values() for each in given.came.values()]
-        own = self._facts.own_pool
-        return free_pool(own, [*self._facts.pools(), own, *promised, *networks])
+        assigned = [each.address_pool for issued in self._issued.values() for each in issued.responses.values()]
+        local = self._facts.local_pool
+        return free_pool(local, [*self._facts.pools(), local, *assigned, *networks])
 
 
 def free_pool(like: str, taken: Iterable[str]) -> str:
     """Return a network beside this one, as large, that overlaps with none of those taken; Busy."""
-    own, others = IPv4Network(like, strict=False), list(_networks(taken))
-    around = own.supernet(new_prefix=max(own.prefixlen - GROWN_BY_BITS, 8))
-    for pool in around.subnets(new_prefix=own.prefixlen):
-        if pool.network_address != around.network_address and not any(pool.overlaps(each) for each in others):
+    local, others = IPv4Network(like, strict=False), list(_networks(taken))
+    supernet = local.supernet(new_prefix=max(local.prefixlen - SUPERNET_BITS, 8))
+    for pool in supernet.subnets(new_prefix=local.prefixlen):
+        if pool.network_address != supernet.network_address and not any(pool.overlaps(each) for each in others):
             return str(pool)
-    raise Busy(f"No container network is free in {around}. Choose one with --network.")
+    raise Busy(f"No container network is free in {supernet}. Choose one with --network.")
 
 
 def _networks(texts: Iterable[str]) -> Iterator[IPv4Network]:

@@ -16,29 +16,29 @@ from functools import partial
 from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from node.base.client.http_connection import BadAnswer, Connection
+from node.base.client.http_connection import BadResponse, Connection
 from node.base.client.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
 from node.cli.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Answer as HttpAnswer
+    from node.base.client.api_client import ApiResponse as HttpAnswer
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 USERS_SOCKET = "/run/fofoca/api.sock"
 LAB_USERS = "FOFOCA_LAB_USERS"
 TIMEOUT_S = 60.0
-PATIENCE_S, PAUSE_S = 9.0, 0.2
+RETRY_FOR_S, PAUSE_S = 9.0, 0.2
 """As long as Slurm's commands wait for their controller: an agent restarts within a second or two."""
-HOME_AWAY = "urn:fofoca:problem:node-unreachable"
+HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
 REPEATABLE = ("GET", "DELETE")
-ANSWER_BYTES_MAX = 256 << 20
+RESPONSE_BYTES_MAX = 256 << 20
 UNFINISHED = ("pending", "running")
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
-def own_name() -> str:
+def current_user() -> str:
     """The account that runs this command."""
     import pwd
 
@@ -58,39 +58,39 @@ def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> It
             yield name
 
 
-class OutOfReach(NodeError):
+class ClusterUnreachable(NodeError):
     """Nobody who could tell answers: what was asked for may be there."""
 
 
-def patiently(ask: Callable[[], Answer], method: str) -> Answer:
+def with_retries(send: Callable[[], Result], method: str) -> Result:
     """Ask again while nobody answers who knows, as long as nothing may be done twice; OutOfReach."""
-    until_s = monotonic() + PATIENCE_S
+    until_s = monotonic() + RETRY_FOR_S
     while True:
         try:
-            return ask()
+            return send()
         except (AgentUnreachable, ApiProblem) as error:
-            if isinstance(error, ApiProblem) and error.type != HOME_AWAY:
+            if isinstance(error, ApiProblem) and error.type != HOME_UNREACHABLE:
                 raise
-            again = method in REPEATABLE or isinstance(error, NoAgent)
-            if not again and isinstance(error, AgentUnreachable):
+            can_retry = method in REPEATABLE or isinstance(error, NoAgent)
+            if not can_retry and isinstance(error, AgentUnreachable):
                 raise
-            if not again or monotonic() > until_s:
-                raise OutOfReach(str(error)) from None
+            if not can_retry or monotonic() > until_s:
+                raise ClusterUnreachable(str(error)) from None
         sleep(PAUSE_S)
 
 
-def lacking(homes: str) -> str:
+def missing_jobs_warning(homes: str) -> str:
     """Say that a list may lack jobs of these homes."""
     return f"no response from {homes}: jobs submitted there may be missing"
 
 
-class Agent:
+class AgentClient:
     def __init__(self) -> None:
-        self._find()
+        self._choose_socket()
         self.missing = ""
         """Nodes that the last answer lacks, or the last list of jobs: it may lack theirs."""
 
-    def _find(self) -> None:
+    def _choose_socket(self) -> None:
         """An agent's socket comes and goes with it."""
         owner, _, lab_socket = os.environ.get(LAB_USERS, "").partition(":")
         in_lab = bool(lab_socket) and owner != str(os.geteuid())
@@ -98,7 +98,7 @@ class Agent:
         self._direct = in_lab or not ("FOFOCA_API" in os.environ or lab_socket or not os.path.exists(USERS_SOCKET))
 
     def get(self, path: str, **query: object) -> Any:
-        return self.ask("GET", target(path, query))
+        return self.request("GET", target(path, query))
 
     def jobs(self, **query: object) -> list[dict[str, Any]]:
         """Return jobs with all tasks that `listed` is to have, of which a list of jobs has so many alone.
@@ -108,7 +108,7 @@ class Agent:
         listed: list[dict[str, Any]] = self.get("/v1/jobs", **{"whole": 1, **query})
         missing = self.missing
         if missing:
-            print(f"{os.path.basename(sys.argv[0])}: {lacking(missing)}", file=sys.stderr)
+            print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(missing)}", file=sys.stderr)
         if any(job["asked"].get("whole_node") for job in listed):
             sizes = self._node_sizes()
             listed = [{**job, "node_sizes": sizes} if job["asked"].get("whole_node") else job for job in listed]
@@ -128,7 +128,7 @@ class Agent:
         if not (waiting := {job["id"]: job for job in jobs if job["waits_for"]}):
             return
         try:
-            queue = self.glance("/v1/queue")
+            queue = self.get_once("/v1/queue")
         except (ApiProblem, AgentUnreachable):  # it is a guess, and the jobs themselves are known without it
             return
         for row in queue["jobs"]:
@@ -138,37 +138,37 @@ class Agent:
     def _node_sizes(self) -> dict[str, tuple[int, int]]:
         """Return each node's cores and memory: what those have who have it for themselves."""
         offered = ((node["name"], node["allocatable"]) for node in self.get("/v1/nodes"))
-        return {name: (has["cpu_milli"] // 1000, has["memory_bytes"]) for name, has in offered}
+        return {name: (resources["cpu_milli"] // 1000, resources["memory_bytes"]) for name, resources in offered}
 
     def _job_from(self, job: int, first: int) -> Any:
         return self.get(f"/v1/jobs/{job}", first=first)
 
-    def glance(self, path: str) -> Any:
+    def get_once(self, path: str) -> Any:
         """Return what is there, as JSON, without patience; ApiProblem, AgentUnreachable."""
-        return json.loads(self._asked_once("GET", path, None))
+        return json.loads(self._request_once("GET", path, None))
 
     def text(self, path: str) -> str:
-        return self._answer("GET", path, None).decode("utf-8", "replace")
+        return self._request_bytes("GET", path, None).decode("utf-8", "replace")
 
-    def ask(self, method: str, target: str, body: Any = None) -> Any:
+    def request(self, method: str, target: str, body: Any = None) -> Any:
         """Return the answer, as JSON; ApiProblem for a refusal, AgentUnreachable for none."""
-        answer = self._answer(method, target, body)
-        return json.loads(answer) if answer else None
+        response = self._request_bytes(method, target, body)
+        return json.loads(response) if response else None
 
-    def _answer(self, method: str, target: str, body: Any) -> bytes:
-        return patiently(lambda: self._asked_once(method, target, body), method)
+    def _request_bytes(self, method: str, target: str, body: Any) -> bytes:
+        return with_retries(lambda: self._request_once(method, target, body), method)
 
-    def _asked_once(self, method: str, target: str, body: Any) -> bytes:
-        self._find()
+    def _request_once(self, method: str, target: str, body: Any) -> bytes:
+        self._choose_socket()
         if not self._direct:
-            answered = _by_cli(method, target, body)
-            self.missing = answered.missing
-            return answered.body
-        status, answer, self.missing = self._by_socket(method, target, b"" if body is None else encode_body(body))
+            cli_response = _by_cli(method, target, body)
+            self.missing = cli_response.missing
+            return cli_response.body
+        status, response, self.missing = self._by_socket(method, target, b"" if body is None else encode_body(body))
         if status >= 400:
-            problem = json.loads(answer) if answer else None
+            problem = json.loads(response) if response else None
             raise ApiProblem(status, problem if isinstance(problem, dict) else {"title": f"HTTP status {status}"})
-        return answer
+        return response
 
     def _by_socket(self, method: str, target: str, content: bytes) -> tuple[int, bytes, str]:
         connected = socket(AF_UNIX, SOCK_STREAM)
@@ -180,9 +180,9 @@ class Agent:
             except OSError as error:
                 raise NoAgent(self._socket, error.strerror or str(error)) from None
             connection.request(method, target, content, {"Content-Type": "application/json"} if content else {})
-            answer = connection.answer()
-            return answer.status, answer.read(ANSWER_BYTES_MAX), answer.fields.get(MISSING, "")
-        except (OSError, BadAnswer) as error:
+            response = connection.read_response()
+            return response.status, response.read(RESPONSE_BYTES_MAX), response.fields.get(MISSING, "")
+        except (OSError, BadResponse) as error:
             raise AgentUnreachable(self._socket, getattr(error, "strerror", None) or str(error)) from None
         finally:
             connection.close()

@@ -16,87 +16,97 @@ from typing import Any, NamedTuple
 
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
-from node.cli.commands.wait import may_pass
+from node.cli.commands.wait import is_retryable
 from node.cli.exec_session import ExecSession
-from node.cli.umask import own_umask
-from node.slurm.commands.agent_client import patiently
-from node.slurm.commands.submission import Ask, on_enough_nodes, submit, submit_line
-from node.slurm.host_files import with_hosts_of_files
-from node.slurm.option_parser import OptionError, Parsed, Table, refuse
+from node.cli.umask import current_umask
+from node.slurm.commands.agent_client import with_retries
+from node.slurm.commands.submission import SendRequest, on_enough_nodes, submit, submit_line
+from node.slurm.host_files import expand_host_files
+from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import from_environment
-from node.slurm.steps import PROGRAM, Allocation
-from node.slurm.submission_messages import NotTaken, expected_start
+from node.slurm.steps import PROGRAM, SlurmAllocation
+from node.slurm.submission_messages import SubmissionRejected, expected_start
 
 HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
-KEEP = "#!/bin/sh\nexec sleep infinity\n"
+SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
 """Until its time limit, or until it is cancelled."""
-TELL = r"cat /proc/$$/environ; printf '\0'"
+PRINT_ENVIRONMENT = r"cat /proc/$$/environ; printf '\0'"
 """A shell's own variables, as it was given them, and an empty one."""
-KEEPER = ["/bin/sh", "-c", f"{TELL}; exec {PROGRAM} --keep"]
+KEEPALIVE_COMMAND = ["/bin/sh", "-c", f"{PRINT_ENVIRONMENT}; exec {PROGRAM} --keep"]
 Output = Iterator[tuple[bytes, bytes, int | None]]
 FAILED = {"srun": "Unable to allocate resources", "salloc": "Job submit/allocate failed"}
-AT_ONCE_S = 2.0
+IMMEDIATE_S = 2.0
 """What `--immediate` without a number leaves for finding nodes, and for starting there."""
-LOOK_S = 0.03
-LOOK_S_MAX = 2.0
-SAY_AFTER_S = 1.0
+POLL_S = 0.03
+POLL_S_MAX = 2.0
+REPORT_QUEUED_AFTER_S = 1.0
 END_WAIT_S = 5
-KEPT_S = 120
+SESSION_IDLE_S = 120
 """Nodes are given back so long after whoever asked for them is gone without a word."""
-ENDS_WAIT = (signal.SIGTERM, signal.SIGHUP)
+ABORT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 """As Ctrl-C does, so that no job is left that nobody waits for."""
 
 
-class Wanted(NamedTuple):
+class AllocationRequest(NamedTuple):
     """The nodes that somebody wants."""
 
     program: str
     options: Mapping[str, str]
     submission: Submission
 
-    def ask_for(self, ask: Ask, send: Callable[[dict[str, Any]], int]) -> int:
+    def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any]], int]) -> int:
         """Send the job that they are, with as many nodes as its tasks need. NotTaken, InvalidValue."""
-        return on_enough_nodes(ask, self.options, lambda options: send(job_body(options, self.submission)))
+        return on_enough_nodes(send_request, self.options, lambda options: send(job_body(options, self.submission)))
 
 
-def wanted(program: str, parsed: Parsed, table: Table, name: str, text: str = HOLD) -> Wanted:
+def allocation_request(
+    program: str, parsed: ParsedOptions, table: OptionTable, name: str, text: str = HOLD
+) -> AllocationRequest:
     """Return what is asked for; OptionError."""
-    for told in refuse(parsed, table):
+    for warning in check_support(parsed, table):
         if "verbose" in parsed:
-            print(f"{program}: {told}", file=sys.stderr)
+            print(f"{program}: {warning}", file=sys.stderr)
     options = {**from_environment(program.upper(), table, os.environ), **parsed.values, "output": "/dev/null"}
     for of_step in ("error", "input", "open-mode"):
         options.pop(of_step, None)
-    own = Submission(
-        text=text, name=name, directory=os.getcwd(), umask=own_umask(), environment=dict(os.environ), line=submit_line()
+    submission = Submission(
+        text=text,
+        name=name,
+        directory=os.getcwd(),
+        umask=current_umask(),
+        environment=dict(os.environ),
+        line=submit_line(),
     )
-    return Wanted(program, with_hosts_of_files(options), own)
+    return AllocationRequest(program, expand_host_files(options), submission)
 
 
-def told_start(agents: Agents, nodes: Wanted) -> int:
+def print_expected_start(agents: Agents, nodes: AllocationRequest) -> int:
     """Say when and where a job would start, as tools read it (`--test-only`)."""
-    ask = asking(agents)
+    send_request = make_requester(agents)
 
-    def tell(body: dict[str, Any]) -> int:
-        print(f"{nodes.program}: {expected_start(body, ask('POST', '/v1/jobs?test_only=1', body))}", file=sys.stderr)
+    def print_forecast(body: dict[str, Any]) -> int:
+        print(
+            f"{nodes.program}: {expected_start(body, send_request('POST', '/v1/jobs?test_only=1', body))}",
+            file=sys.stderr,
+        )
         return 0
 
-    return nodes.ask_for(ask, tell)
+    return nodes.submit_with(send_request, print_forecast)
 
 
-def asking(agents: Agents) -> Ask:
-    return lambda *request: patiently(lambda: agents.request(*request).json(), request[0])
+def make_requester(agents: Agents) -> SendRequest:
+    return lambda *request: with_retries(lambda: agents.request(*request).json(), request[0])
 
 
-def at_once(parsed: Parsed) -> float | None:
+def immediate_timeout_s(parsed: ParsedOptions) -> float | None:
     """Return how long to wait for nodes (`--immediate`), None for as long as it takes. OptionError."""
     if "immediate" not in parsed:
         return None
     text = parsed.get("immediate") or "0"
     if not text.isdecimal():
         raise OptionError(f"error: Invalid --immediate specification: {text}, expected seconds")
-    return max(AT_ONCE_S, float(text))
+    return max(IMMEDIATE_S, float(text))
 
 
 class NewAllocation:
@@ -105,28 +115,28 @@ class NewAllocation:
     def __init__(
         self,
         agents: Agents,
-        nodes: Wanted,
+        nodes: AllocationRequest,
         *,
         quiet: bool,
-        kept: bool = True,
+        keep_alive: bool = True,
         within_s: float | None = None,
     ) -> None:
         """Returns once its nodes are there; NotTaken, ClientError, or KeyboardInterrupt with nothing left."""
         self._agents = agents
-        self._keeper: ExecSession | None = None
-        self._ending = threading.Event()
+        self._session: ExecSession | None = None
+        self._releasing = threading.Event()
         self.revoked = threading.Event()
         """Set when its nodes are gone before they are given back."""
-        ask, program = asking(agents), nodes.program
-        self.job = nodes.ask_for(ask, lambda body: submit(ask, body, FAILED[program]))
-        before = {number: signal.signal(number, signal.default_int_handler) for number in ENDS_WAIT}
+        send_request, program = make_requester(agents), nodes.program
+        self.job = nodes.submit_with(send_request, lambda body: submit(send_request, body, FAILED[program]))
+        before = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
         try:
             self._wait(program, quiet, within_s)
-            if kept:
-                self._keeper = ExecSession(agents, self.job, {"argv": KEEPER, "idle_s": KEPT_S})
-                output = self._keeper.output()
+            if keep_alive:
+                self._session = ExecSession(agents, self.job, {"argv": KEEPALIVE_COMMAND, "idle_s": SESSION_IDLE_S})
+                output = self._session.output()
                 self.allocation = _allocation(self.job, output)
-                threading.Thread(target=self._stay, args=(output,), daemon=True).start()
+                threading.Thread(target=self._watch_session, args=(output,), daemon=True).start()
             else:
                 self.allocation = read_allocation(agents, self.job)
         except BaseException:
@@ -138,57 +148,57 @@ class NewAllocation:
                 signal.signal(number, handler)
 
     def _wait(self, program: str, quiet: bool, within_s: float | None) -> None:
-        began_s, pause_s, told = time.monotonic(), LOOK_S, False
-        answered_s = began_s
+        began_s, pause_s, reported_queued = time.monotonic(), POLL_S, False
+        last_response_s = began_s
         while True:
             try:
                 job = self._agents.get(f"/v1/jobs/{self.job}").json()
-                answered_s = time.monotonic()
+                last_response_s = time.monotonic()
             except (AgentUnreachable, ApiProblem) as error:
-                if not may_pass(error, answered_s):
+                if not is_retryable(error, last_response_s):
                     raise
                 time.sleep(pause_s)
                 continue
             if job["state"] not in ("pending", "running"):
-                why = job["tasks"][0]["reason"] if job["tasks"] else job["state"]
-                raise NodeError(f"Job allocation {self.job} has been revoked: {why}")
+                reason = job["tasks"][0]["reason"] if job["tasks"] else job["state"]
+                raise NodeError(f"Job allocation {self.job} has been revoked: {reason}")
             if all(task["state"] == "running" for task in job["tasks"]):
                 break
             if within_s is not None and time.monotonic() - began_s > within_s:
-                raise NotTaken("Unable to allocate resources: Requested nodes are busy")
-            if not told and not quiet and time.monotonic() - began_s > SAY_AFTER_S:
+                raise SubmissionRejected("Unable to allocate resources: Requested nodes are busy")
+            if not reported_queued and not quiet and time.monotonic() - began_s > REPORT_QUEUED_AFTER_S:
                 print(f"{program}: job {self.job} queued and waiting for resources", file=sys.stderr, flush=True)
-                told = True
+                reported_queued = True
             time.sleep(pause_s)
-            pause_s = min(LOOK_S_MAX, pause_s * 1.5)
-        if told:
+            pause_s = min(POLL_S_MAX, pause_s * 1.5)
+        if reported_queued:
             print(f"{program}: job {self.job} has been allocated resources", file=sys.stderr, flush=True)
 
-    def _stay(self, output: Output) -> None:
+    def _watch_session(self, output: Output) -> None:
         """Hear the keeper out, for one whose client asks for nothing is ended."""
         with suppress(ClientError):
             for _ in output:
                 pass
-        if not self._ending.is_set():
+        if not self._releasing.is_set():
             self.revoked.set()
 
-    def end(self, code: int) -> None:
+    def release(self, code: int) -> None:
         """Give the nodes back; the job ends with this exit code."""
-        self._ending.set()
-        keeper, told = self._keeper, [b"%d\n" % code]
+        self._releasing.set()
+        session, pending_input = self._session, [b"%d\n" % code]
         try:
-            if keeper is not None:
-                keeper.feed(lambda _: told.pop() if told else b"").join()
+            if session is not None:
+                session.feed(lambda _: pending_input.pop() if pending_input else b"").join()
                 self._agents.get(f"/v1/jobs/{self.job}", wait_s=END_WAIT_S)
         except (ClientError, KeyboardInterrupt):
             with suppress(ClientError):
                 self._agents.delete(f"/v1/jobs/{self.job}")
 
 
-def read_allocation(agents: Agents, job: int, task: int = 0) -> Allocation:
+def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:
     """Return a running job as it sees itself; ClientError, NodeError."""
     try:
-        session = ExecSession(agents, job, {"argv": ["/bin/sh", "-c", TELL], "task": task})
+        session = ExecSession(agents, job, {"argv": ["/bin/sh", "-c", PRINT_ENVIRONMENT], "task": task})
     except ApiProblem as problem:
         raise NodeError(f"Unable to confirm allocation for job {job}: {problem}") from None
     try:
@@ -197,15 +207,15 @@ def read_allocation(agents: Agents, job: int, task: int = 0) -> Allocation:
         session.close()
 
 
-def _allocation(job: int, output: Output) -> Allocation:
+def _allocation(job: int, output: Output) -> SlurmAllocation:
     """Read what TELL tells; more may follow."""
-    told = b""
+    data = b""
     for out, _, _ in output:
-        told += out
-        if told.endswith(b"\0\0"):
+        data += out
+        if data.endswith(b"\0\0"):
             break
-    text = told.decode("utf-8", "surrogateescape")
+    text = data.decode("utf-8", "surrogateescape")
     variables = dict(each.partition("=")[::2] for each in text.split("\0") if each)
     if "SLURM_JOB_ID" not in variables:
         raise NodeError(f"Cannot start steps in job {job}: it does not run a batch script.")
-    return Allocation.read(variables)
+    return SlurmAllocation.read(variables)

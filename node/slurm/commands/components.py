@@ -7,25 +7,27 @@ import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 
-from node.base.notation.job_components import VARIABLE, of_component
+from node.base.notation.job_components import VARIABLE, component_variables
 from node.base.notation.task_ranges import parse_ranges
-from node.slurm.commands.step import PASSED_ON
-from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.commands.step import FORWARDED_SIGNALS
+from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.sbatch_options import SRUN
 from node.slurm.steps import PROGRAM, kills_on_bad_exit
 
 GROUP = ("--het-group", "--pack-group")
 
 
-def run_on_components(arguments: Sequence[str], parsed: Parsed) -> int | None:
+def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | None:
     """Return the highest exit code of the steps; None where it is one, on the nodes that our variables name now."""
     if VARIABLE not in os.environ or not (":" in parsed.words or "het-group" in parsed):
         return None
     runs = list(_runs(arguments))
     if len(runs) > 1:
-        return _together([[PROGRAM, f"{GROUP[0]}={place}", *words] for place, words in runs], kills_on_bad_exit(parsed))
+        return _run_concurrently(
+            [[PROGRAM, f"{GROUP[0]}={index}", *words] for index, words in runs], kills_on_bad_exit(parsed)
+        )
     try:
-        os.environ.update(of_component(os.environ, runs[0][0]))
+        os.environ.update(component_variables(os.environ, runs[0][0]))
     except KeyError:
         raise OptionError(f"error: Attempt to run a job step with het group value of {runs[0][0]}") from None
     return None
@@ -39,10 +41,10 @@ def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
             groups.append([])
         else:
             groups[-1].append(word)
-    for own, words in enumerate(groups):
-        named = SRUN.parse(words).get("het-group", str(own))
+    for position, words in enumerate(groups):
+        named = SRUN.parse(words).get("het-group", str(position))
         for first, last in parse_ranges(named, "het-group"):
-            yield from ((place, list(_without_group(words))) for place in range(first, last + 1))
+            yield from ((index, list(_without_group(words))) for index in range(first, last + 1))
 
 
 def _without_group(words: Sequence[str]) -> Iterator[str]:
@@ -53,25 +55,25 @@ def _without_group(words: Sequence[str]) -> Iterator[str]:
         is_value = word in GROUP
 
 
-def _together(commands: Sequence[Sequence[str]], ends_all: bool) -> int:
+def _run_concurrently(commands: Sequence[Sequence[str]], kill_on_failure: bool) -> int:
     """Run them at once. What a terminal sends reaches them without us; input is the first one's."""
     running: dict[int, subprocess.Popen[bytes]] = {}
     for command in commands:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL if running else None)
         running[process.pid] = process
 
-    def pass_on(number: int, _frame: object) -> None:
+    def forward_signal(number: int, _frame: object) -> None:
         for process in list(running.values()):
             process.send_signal(number)
 
-    for number in PASSED_ON:
-        signal.signal(number, signal.SIG_IGN if number == signal.SIGINT else pass_on)
+    for number in FORWARDED_SIGNALS:
+        signal.signal(number, signal.SIG_IGN if number == signal.SIGINT else forward_signal)
     highest = 0
     while running:
         pid, status = os.wait()
         code = os.waitstatus_to_exitcode(status)
         highest = max(highest, code if code >= 0 else 128 - code)
         running.pop(pid).returncode = code
-        if code and ends_all:
-            pass_on(signal.SIGTERM, None)
+        if code and kill_on_failure:
+            forward_signal(signal.SIGTERM, None)
     return highest

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from node.slurm.option_parser import Parsed
+from node.slurm.option_parser import ParsedOptions
 
 
-def print_date(parsed: Parsed) -> None:
+def print_date(parsed: ParsedOptions) -> None:
     """Print the moment, where squeue and sinfo do."""
     if "noheader" not in parsed and any(each in parsed for each in ("long", "iterate", "verbose")):
         print(time.strftime("%a %b %d %H:%M:%S %Y"))

@@ -11,7 +11,7 @@ import re
 import shutil
 from collections.abc import Mapping, Sequence
 
-from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.steps import PROGRAM, StepRequest
 
 OPENMPI = ("mpirun", "--bind-to", "none", "-n")
@@ -23,11 +23,11 @@ LIBRARIES = (
     (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
 )
 """By the names that a program's library goes by: Open MPI's, and those of MPICH and its relatives."""
-NAMES_WITHIN = 4 << 20
+ELF_SCAN_BYTES = 4 << 20
 """Where an ELF file has the names of its libraries."""
-OF_LAUNCHER = "FOFOCA_MPI_LAUNCHER"
+LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
 """Tells node/containers/runtime/srun.c to count no step for the daemons."""
-OF_TASKS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
+TASK_OPTIONS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
 """Options that are the tasks', and not their launcher's."""
 
 
@@ -40,35 +40,44 @@ def launcher(kind: str) -> Sequence[str]:
     return LAUNCHERS[kind]
 
 
-def kind_of(program: str) -> str:
+def detect_mpi(program: str) -> str:
     """Return what serves a program that has a library of MPI; "" for any other, and where its launcher is not there."""
     path = shutil.which(program)
     if path is None or not os.path.isfile(path):
         return ""
     with open(path, "rb") as file:
-        text = file.read(NAMES_WITHIN)
+        text = file.read(ELF_SCAN_BYTES)
     if not text.startswith(b"\x7fELF"):
         return ""
     kind = next((kind for names, kind in LIBRARIES if names.search(text)), "")
     return kind if kind and shutil.which(launcher(kind)[0]) else ""
 
 
-def launched(
-    kind: str, parsed: Parsed, request: StepRequest, places: Sequence[int], variables: Mapping[str, str]
-) -> tuple[Parsed, dict[str, str]]:
+def wrap_in_launcher(
+    kind: str, parsed: ParsedOptions, request: StepRequest, node_indices: Sequence[int], variables: Mapping[str, str]
+) -> tuple[ParsedOptions, dict[str, str]]:
     """Return what runs on the first of the step's nodes, and its variables, which show it no other nodes of the job.
 
     `places`: the step's nodes among the job's; `variables`: the step's.
     """
     nodes = variables["SLURM_STEP_NODELIST"]
-    own = {"SLURM_NODELIST": nodes, "SLURM_JOB_NODELIST": nodes, "SLURM_JOB_NUM_NODES": str(len(places))}
-    told = [
+    node_variables = {
+        "SLURM_NODELIST": nodes,
+        "SLURM_JOB_NODELIST": nodes,
+        "SLURM_JOB_NUM_NODES": str(len(node_indices)),
+    }
+    rank_spec = [
         f"n{request.tasks}",
-        "m" + ",".join(map(str, places)),
+        "m" + ",".join(map(str, node_indices)),
         *(f"V{name}={variables[name]}" for name in variables),
     ]
-    told += [letter + parsed.get(name) for letter, name in (("o", "output"), ("e", "error")) if name in parsed]
-    told += [*["l"] * ("label" in parsed), *["a"] * parsed.get("open-mode").startswith("a")]
-    words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *told, "--", *parsed.words]
-    values = {name: value for name, value in parsed.values.items() if name not in OF_TASKS}
-    return Parsed(values, words), {**variables, **own, "SLURM_MPI_TYPE": "none", OF_LAUNCHER: "1"}
+    rank_spec += [letter + parsed.get(name) for letter, name in (("o", "output"), ("e", "error")) if name in parsed]
+    rank_spec += [*["l"] * ("label" in parsed), *["a"] * parsed.get("open-mode").startswith("a")]
+    words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
+    values = {name: value for name, value in parsed.values.items() if name not in TASK_OPTIONS}
+    return ParsedOptions(values, words), {
+        **variables,
+        **node_variables,
+        "SLURM_MPI_TYPE": "none",
+        LAUNCHER_VARIABLE: "1",
+    }

@@ -6,14 +6,19 @@ import os
 from collections.abc import Mapping, Sequence
 
 from node.base.errors import NodeError
-from node.slurm.option_parser import Parsed
+from node.slurm.option_parser import ParsedOptions
 from node.slurm.steps import StepRequest
 
 NO_FILES = ("", "all", "none")
 
 
-def emptied(
-    parsed: Parsed, request: StepRequest, step: int, names: Sequence[str], variables: Mapping[str, str], folder: str
+def truncate_output_files(
+    parsed: ParsedOptions,
+    request: StepRequest,
+    step: int,
+    names: Sequence[str],
+    variables: Mapping[str, str],
+    directory: str,
 ) -> None:
     """Have all tasks append; `names`: the step's nodes, `variables`: its job's. NodeError."""
     patterns = [parsed.get(name) for name in ("output", "error")]
@@ -21,7 +26,7 @@ def emptied(
     mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
     if not patterns or mode.startswith("a"):
         return
-    from scheduler.model.spec.script import file_name  # most steps have no files of their own
+    from scheduler.model.spec.script import expand_file_pattern  # most steps have no files of their own
 
     job = variables.get("SLURM_JOB_ID", "0")
     values = {
@@ -29,12 +34,15 @@ def emptied(
         "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"), "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
     }  # fmt: skip
-    folder = parsed.get("chdir", folder)
-    tasks = [(rank, place) for place, ranks in enumerate(request.ranks) for rank in ranks]
+    directory = parsed.get("chdir", directory)
+    tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
     files = {
-        os.path.join(folder, file_name(pattern, {**values, "t": str(rank), "n": str(place), "N": names[place]}))
+        os.path.join(
+            directory,
+            expand_file_pattern(pattern, {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}),
+        )
         for pattern in patterns
-        for rank, place in tasks
+        for rank, node_index in tasks
     }
     for path in files:
         try:

@@ -12,10 +12,10 @@ from typing import NoReturn
 
 from node.base.errors import InvalidValue, NodeError
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
-from node.base.terminal.encoding import print_any_text
+from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
-from node.slurm.commands.agent_client import OutOfReach
-from node.slurm.option_parser import HelpAsked, OptionError
+from node.slurm.commands.agent_client import ClusterUnreachable
+from node.slurm.option_parser import HelpRequested, OptionError
 
 VERSION = "slurm 23.11.4"
 """The version whose options and formats the commands speak; tools read it."""
@@ -23,7 +23,7 @@ VERSION = "slurm 23.11.4"
 BAD_OPTION = 255
 NO_CONTROLLER = "Unable to contact slurm controller (connect failure)"
 """By these words clients tell an outage from a job that is gone."""
-AWAY = {
+OUTAGE_PREFIXES = {
     "squeue": "slurm_load_jobs error", "scontrol": "slurm_load_jobs error", "sinfo": "slurm_load_partitions",
     "sbatch": "sbatch: error: Batch job submission failed", "srun": "srun: error: Unable to allocate resources",
     "salloc": "salloc: error: Job submit/allocate failed", "sprio": "Couldn't get priority factors from controller",
@@ -62,7 +62,7 @@ def _restore_locale() -> None:
 
 def run(name: str, arguments: Sequence[str]) -> int:
     """Run one command; return its exit code."""
-    print_any_text()
+    configure_stdout_encoding()
     with EscapedOutput():
         return _run(name, arguments)
 
@@ -83,11 +83,11 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     try:
         code = _command(name)(arguments)
         sys.stdout.flush()
-    except HelpAsked as asked:
+    except HelpRequested as asked:
         print(VERSION if str(asked) == "version" else _help(name, str(asked)))
         return 0
-    except OutOfReach as error:
-        print(f"{AWAY.get(name, f'{name}: error')}: {NO_CONTROLLER}\n{name}: {error}", file=sys.stderr)
+    except ClusterUnreachable as error:
+        print(f"{OUTAGE_PREFIXES.get(name, f'{name}: error')}: {NO_CONTROLLER}\n{name}: {error}", file=sys.stderr)
         return 1
     except OptionError as error:
         print("\n".join(f"{name}: {line}" for line in str(error).splitlines()), file=sys.stderr)
@@ -96,7 +96,7 @@ def _run(name: str, arguments: Sequence[str]) -> int:
             return BAD_OPTION if name in ("srun", "salloc") else 1
         return 1
     except InvalidValue as error:
-        return _not_understood(name, error)
+        return _report_invalid_value(name, error)
     except NodeError as error:
         print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
         return 1
@@ -108,19 +108,19 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     return code
 
 
-def _not_understood(name: str, error: InvalidValue) -> int:
+def _report_invalid_value(name: str, error: InvalidValue) -> int:
     """Tell of a value that means nothing: what is wrong, and of an option to submit with also what is said there."""
-    told, code = str(error), 1
+    message, code = str(error), 1
     if name in ("sbatch", "srun", "salloc"):
-        from node.slurm.submission_messages import not_understood
+        from node.slurm.submission_messages import invalid_option_message
 
-        sentence, code = not_understood(error)
-        told = f"{told}\n{sentence}"
-    print("\n".join(f"{name}: error: {line}" for line in told.splitlines()), file=sys.stderr)
+        sentence, code = invalid_option_message(error)
+        message = f"{message}\n{sentence}"
+    print("\n".join(f"{name}: error: {line}" for line in message.splitlines()), file=sys.stderr)
     return code
 
 
-WORDS = {
+USAGE_ARGUMENTS = {
     "sbatch": "executable [args...]", "srun": "executable [args...]", "salloc": "[command [args...]]",
     "scancel": "[job_id[_array_id][.step_id]]", "scontrol": "[command]", "sacctmgr": "[command]", "seff": "job_id",
     "sbcast": "source destination", "sreport": "report", "scrontab": "[file]",
@@ -128,7 +128,7 @@ WORDS = {
 """What stands behind a command's options."""
 
 
-def _help(name: str, asked: str) -> str:
+def _help(name: str, kind: str) -> str:
     from importlib import import_module
 
     from node.slurm import sbatch_options as options
@@ -136,10 +136,10 @@ def _help(name: str, asked: str) -> str:
     tables = {"sbatch": options.SBATCH, "srun": options.SRUN, "salloc": options.SALLOC}
     module = import_module(f"node.slurm.commands.{name}")
     table = tables.get(name) or module.OPTIONS
-    words = WORDS.get(name, "")
-    if asked == "usage":
-        return f"Usage: {name} {table.brief()} {words}".rstrip()
-    return f"Usage: {name} [OPTIONS] {words}".rstrip() + f"\n\n{table.described()}{getattr(module, 'MORE_HELP', '')}"
+    words = USAGE_ARGUMENTS.get(name, "")
+    if kind == "usage":
+        return f"Usage: {name} {table.usage_text()} {words}".rstrip()
+    return f"Usage: {name} [OPTIONS] {words}".rstrip() + f"\n\n{table.help_text()}{getattr(module, 'MORE_HELP', '')}"
 
 
 def _command(name: str) -> Command:

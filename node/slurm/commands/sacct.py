@@ -12,15 +12,15 @@ from typing import Any
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import parse_job
-from node.base.notation.timestamps import read_moment
+from node.base.notation.timestamps import parse_timestamp
 from node.base.terminal.streams import print_file, verbatim
-from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Record, Steps, fields, records
+from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, Steps, fields, records
 from node.slurm.columns import record_table
-from node.slurm.commands.agent_client import Agent, own_name
+from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.job_columns import group_name
-from node.slurm.job_selection import by_jobs, filters, is_kept, is_meant
-from node.slurm.jobs import Line, read_states
-from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.job_selection import filters, is_selected, matches_selector, resolve_element_ids
+from node.slurm.jobs import JobRow, read_states
+from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from scheduler.model.ranges import Ranges
 
 OPTIONS = table_of(
@@ -34,7 +34,7 @@ OPTIONS = table_of(
 )
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
 """Why a job is none of those that could start."""
-JOBS_ASKED_MAX = 200
+STEP_QUERIES_MAX = 200
 """For their steps, by one command."""
 _STEP = re.compile(r"(.*?)(?:\.(\w+))?")
 
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Invalid argument: {parsed.words[0]}")
     if "helpformat" in parsed:
         return print_fields()
-    shown = list(_found(parsed))
+    shown = list(_select_records(parsed))
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
     if "json" in parsed or "yaml" in parsed:
@@ -55,11 +55,11 @@ def main(arguments: Sequence[str]) -> int:
         print(jobs_document([record.line for record in shown if not record.step]))
         return 0
     named = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
-    usual = BRIEF if "brief" in parsed else LONG if "long" in parsed else DEFAULT
+    default_format = BRIEF if "brief" in parsed else LONG if "long" in parsed else DEFAULT
     unit = parsed.get("units").upper()
     if unit not in ("", *UNITS):
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")
-    columns = fields(",".join(named) or usual, unit)
+    columns = fields(",".join(named) or default_format, unit)
     for text in record_table(columns, shown, parsed):
         print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0
@@ -77,44 +77,44 @@ def _print_scripts(jobs: Iterable[int]) -> int:
     """Print the scripts of jobs (`-B`)."""
     for job in sorted(jobs):
         title = f"Batch Script for {job}"
-        print_file(f"{title}\n{'-' * 80}\n{Agent().text(f'/v1/jobs/{job}/script')}\n")
+        print_file(f"{title}\n{'-' * 80}\n{AgentClient().text(f'/v1/jobs/{job}/script')}\n")
     return 0
 
 
-def _found(parsed: Parsed) -> Iterable[Record]:
-    wanted = [_wanted(word) for word in parsed.each("jobs")]
+def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
+    wanted = [_parse_selector(word) for word in parsed.each("jobs")]
     query: dict[str, object] = {"tasks": "all"}
     if wanted:
         query["ids"] = ",".join(str(job) for job, _, _ in wanted)
     now_s = time.time()
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
-    since_s = _moment(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
-    at_once = "state" in parsed and "starttime" in parsed  # as there: who was in that state just then
-    until_s = _moment(parsed, "endtime", since_s if at_once else now_s + 1)
+    since_s = _timestamp_option(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
+    is_instant = "state" in parsed and "starttime" in parsed  # as there: who was in that state just then
+    until_s = _timestamp_option(parsed, "endtime", since_s if is_instant else now_s + 1)
     if since_s:
         query["active_since"] = int(since_s)
-    agent = Agent()
+    agent = AgentClient()
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
-    steps_of = steps_asked(agent) if needs_steps else None
+    steps_of = step_fetcher(agent) if needs_steps else None
     jobs = agent.jobs(**query)
-    named = by_jobs(jobs, [(job, ranges) for job, ranges, _ in wanted])
+    named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
     wanted = [(*each, step) for each, (_, _, step) in zip(named, wanted, strict=True)]
     given = filters(parsed)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
-        given["user uid"] = [own_name()]
+        given["user uid"] = [current_user()]
     for record in records(jobs, steps_of):
         if "allocations" in parsed and record.step:
             continue
         if (
             record.line.job["submitted_unix_s"] <= until_s
-            and is_kept(record.line, given, ())
-            and _keeps(parsed, wanted, record)
+            and is_selected(record.line, given, ())
+            and _passes_filters(parsed, wanted, record)
             and _was_in_state(parsed, record.line, since_s, until_s)
         ):
             yield record
 
 
-def _was_in_state(parsed: Parsed, line: Line, since_s: float, until_s: float) -> bool:
+def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:
     """Whether it was in one of the states at any time between; OptionError. Who ran then is RUNNING, ended or not."""
     try:
         states = read_states(parsed.each("state"))
@@ -130,23 +130,23 @@ def _was_in_state(parsed: Parsed, line: Line, since_s: float, until_s: float) ->
     )
 
 
-def _moment(parsed: Parsed, option: str, otherwise: float) -> float:
+def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> float:
     if option not in parsed:
-        return otherwise
-    return read_moment(parsed.get(option), option, time.time(), past=True)
+        return default
+    return parse_timestamp(parsed.get(option), option, time.time(), past=True)
 
 
-def steps_asked(agent: Agent) -> Steps:
+def step_fetcher(agent: AgentClient) -> Steps:
     """Ask for the steps of jobs that have any; of very many the first ones."""
-    left = JOBS_ASKED_MAX
+    remaining = STEP_QUERIES_MAX
 
     def steps_of(job: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-        nonlocal left
-        if not left or not job["asked"].get("directory") or not job.get("started_unix_s"):
+        nonlocal remaining
+        if not remaining or not job["asked"].get("directory") or not job.get("started_unix_s"):
             return ()
-        left -= 1
+        remaining -= 1
         try:
-            steps: Sequence[Mapping[str, Any]] = agent.glance(f"/v1/jobs/{job['id']}/steps")
+            steps: Sequence[Mapping[str, Any]] = agent.get_once(f"/v1/jobs/{job['id']}/steps")
         except ApiProblem as problem:
             if problem.status != 404:
                 print(f"sacct: cannot fetch the steps of job {job['id']}: {problem}", file=sys.stderr)
@@ -161,7 +161,7 @@ def steps_asked(agent: Agent) -> Steps:
     return steps_of
 
 
-def _wanted(word: str) -> tuple[int, Ranges, str]:
+def _parse_selector(word: str) -> tuple[int, Ranges, str]:
     """`7`, `7_3`, `7_3.batch`, `7.0`: the job, its elements, the step."""
     match = _STEP.fullmatch(word)
     job, step = (match[1], match[2] or "") if match else (word, "")
@@ -171,23 +171,23 @@ def _wanted(word: str) -> tuple[int, Ranges, str]:
         raise OptionError(f"fatal: Bad job/step specified: {word}") from None
 
 
-def _keeps(parsed: Parsed, wanted: Sequence[tuple[int, Ranges, str]], record: Record) -> bool:
+def _passes_filters(parsed: ParsedOptions, wanted: Sequence[tuple[int, Ranges, str]], record: AccountingRecord) -> bool:
     line = record.line
     return (
         _within(parsed.get("nnodes"), line.node_count)
         and _within(parsed.get("ncpus"), line.cpus)
         and _has_group(parsed.each("group") + parsed.each("gid"), line.asked.get("gid") or 0)
-        and (not wanted or any(_means(each, record) for each in wanted))
+        and (not wanted or any(_matches_selector(each, record) for each in wanted))
     )
 
 
-def _within(asked: str, count: int) -> bool:
+def _within(range_text: str, count: int) -> bool:
     """Whether a number is the one that is asked for, or in its range: `4`, `2-8`."""
-    first, _, last = asked.partition("-")
-    if not asked:
+    first, _, last = range_text.partition("-")
+    if not range_text:
         return True
     if not first.isdecimal() or not (last or first).isdecimal():
-        raise OptionError(f"error: Invalid number or range: {asked}")
+        raise OptionError(f"error: Invalid number or range: {range_text}")
     return int(first) <= count <= int(last or first)
 
 
@@ -195,7 +195,7 @@ def _has_group(groups: Sequence[str], gid: int) -> bool:
     return not groups or str(gid) in groups or group_name(gid) in groups
 
 
-def _means(wanted: tuple[int, Ranges, str], record: Record) -> bool:
+def _matches_selector(wanted: tuple[int, Ranges, str], record: AccountingRecord) -> bool:
     job, ranges, step = wanted
     tried = not ranges or record.line.index is not None  # who asks for an element gets no line of those that wait
-    return tried and step in ("", record.step) and is_meant(record.line, job, ranges)
+    return tried and step in ("", record.step) and matches_selector(record.line, job, ranges)

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from node.slurm.associations import associations
-from node.slurm.columns import Column, by_widths, plain, record_table
-from node.slurm.commands.agent_client import Agent
-from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.columns import Column, by_widths, normalize_name, record_table
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.syntax import parse_memory
 
 OPTIONS = table_of(
@@ -27,10 +27,10 @@ _WIDTHS = {
 
 
 def _column(name: str) -> Column[Row]:
-    return Column(name, lambda row: row.get(plain(name), ""))
+    return Column(name, lambda row: row.get(normalize_name(name), ""))
 
 
-COLUMNS = {plain(name): (_column(name), width) for name, width in _WIDTHS.items()}
+COLUMNS = {normalize_name(name): (_column(name), width) for name, width in _WIDTHS.items()}
 DEFAULTS = {
     "account": "account,descr,org",
     "user": "user,defaultaccount,admin",
@@ -63,26 +63,26 @@ def _kind(word: str) -> str:
     return kinds[0]
 
 
-def _show(words: Sequence[str], parsed: Parsed) -> int:
+def _show(words: Sequence[str], parsed: ParsedOptions) -> int:
     kind = _kind(words[0] if words else "")
     words = [word for word in words[1:] if word.lower() not in ("where", "set")]
     joined = "associations" in parsed or any(word.lower() in FLAGS[:2] for word in words)
-    given = {plain(name): value for name, equals, value in (word.partition("=") for word in words) if equals}
+    given = {normalize_name(name): value for name, equals, value in (word.partition("=") for word in words) if equals}
     named = [word for word in words if "=" not in word and word.lower() not in FLAGS]
     if named:
         given[kind] = ",".join(named)
-    usual = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind != "association" else "")
-    columns = by_widths(given.pop("format", "") or usual, COLUMNS)
-    rows = [row for row in _rows(kind, joined) if all(_means(row, *each) for each in given.items())]
+    default_format = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind != "association" else "")
+    columns = by_widths(given.pop("format", "") or default_format, COLUMNS)
+    rows = [row for row in _rows(kind, joined) if all(_matches(row, *each) for each in given.items())]
     for text in record_table(columns, rows, parsed):
         print(text)
     return 0
 
 
-def _means(row: Row, name: str, value: str) -> bool:
+def _matches(row: Row, name: str, value: str) -> bool:
     """Whether a row is one of those that are named; what rows don't have keeps none out."""
-    own = row.get(name.rstrip("s"), row.get(name))
-    return own is None or own in value.split(",")
+    row_value = row.get(name.rstrip("s"), row.get(name))
+    return row_value is None or row_value in value.split(",")
 
 
 def _rows(kind: str, joined: bool) -> list[Row]:
@@ -90,7 +90,7 @@ def _rows(kind: str, joined: bool) -> list[Row]:
         return [{"cluster": "fofoca", "controlhost": "127.0.0.1", "controlport": "8642"}]
     if kind == "qos":
         return [{"qos": "normal", "name": "normal", "priority": "0"}]
-    settings = Agent().get("/v1/settings")
+    settings = AgentClient().get("/v1/settings")
     known = {(each["kind"], each["name"]): each for each in settings}
     pairs = [_association(account, user, known) for account, user in associations(settings)]
     if kind == "association":
@@ -104,9 +104,9 @@ def _rows(kind: str, joined: bool) -> list[Row]:
 
 
 def _association(account: str, user: str, known: Mapping[tuple[str, str], Mapping[str, Any]]) -> Row:
-    own = known.get(("user", user) if user else ("account", account), {})
-    limits = {"cpu": own.get("cpu_milli_max", 0) // 1000, "mem": (own.get("memory_bytes_max", 0) >> 20)}
-    jobs, share = own.get("jobs_max") or "", str(own.get("shares", 1))
+    setting = known.get(("user", user) if user else ("account", account), {})
+    limits = {"cpu": setting.get("cpu_milli_max", 0) // 1000, "mem": (setting.get("memory_bytes_max", 0) >> 20)}
+    jobs, share = setting.get("jobs_max") or "", str(setting.get("shares", 1))
     return {
         "cluster": "fofoca",
         "account": account,
@@ -131,16 +131,16 @@ def _change(verb: str, words: Sequence[str]) -> int:
     words = [word for word in words[1:] if word.lower() not in ("set", "where")]
     given = {name.lower(): value for name, equals, value in (word.partition("=") for word in words) if equals}
     names = [word for word in words if "=" not in word] or given.pop("name", given.pop(kind, "")).split(",")
-    agent = Agent()
+    agent = AgentClient()
     settings = {each["name"]: each for each in agent.get("/v1/settings") if each["kind"] == kind}
     for name in filter(None, names):
         if verb in ("delete", "remove"):
-            agent.ask("DELETE", f"/v1/settings/{kind}/{name}")
+            agent.request("DELETE", f"/v1/settings/{kind}/{name}")
             continue
         body: dict[str, Any] = {k: v for k, v in settings.get(name, {}).items() if k not in ("kind", "name")}
         for field, value in given.items():
             body |= _setting(kind, field, value)
-        agent.ask("PUT", f"/v1/settings/{kind}/{name}", body)
+        agent.request("PUT", f"/v1/settings/{kind}/{name}", body)
         print(f" {verb.capitalize()} {kind} {name}")
     return 0
 

@@ -15,9 +15,16 @@ from collections.abc import Sequence
 
 from node.base.terminal.streams import verbatim
 from node.cli import connect
-from node.slurm.commands.allocation import ENDS_WAIT, HOLD, KEEP, NewAllocation, at_once, wanted
-from node.slurm.commands.terminal import ctrl_c_for_others, on_terminal
-from node.slurm.option_parser import Parsed
+from node.slurm.commands.allocation import (
+    ABORT_SIGNALS,
+    HOLD,
+    SLEEP_SCRIPT,
+    NewAllocation,
+    allocation_request,
+    immediate_timeout_s,
+)
+from node.slurm.commands.terminal import ignore_ctrl_c, on_terminal
+from node.slurm.option_parser import ParsedOptions
 from node.slurm.sbatch_options import SALLOC
 from node.slurm.syntax import parse_signal
 
@@ -26,47 +33,54 @@ def main(arguments: Sequence[str]) -> int:
     """Wait for nodes, run the command with them in its environment, and give them back."""
     parsed = SALLOC.parse(arguments)
     quiet = "quiet" in parsed
-    alone = "no-shell" in parsed
+    no_shell = "no-shell" in parsed
     name = os.path.basename(parsed.words[0]) if parsed.words else "interactive"
-    nodes, agents = wanted("salloc", parsed, SALLOC, name, KEEP if alone else HOLD), connect.agents()
-    made = NewAllocation(agents, nodes, quiet=quiet, kept=not alone, within_s=at_once(parsed))
-    _say(f"Granted job allocation {made.job}", quiet)
+    nodes, agents = (
+        allocation_request("salloc", parsed, SALLOC, name, SLEEP_SCRIPT if no_shell else HOLD),
+        connect.agents(),
+    )
+    placeholder = NewAllocation(
+        agents, nodes, quiet=quiet, keep_alive=not no_shell, within_s=immediate_timeout_s(parsed)
+    )
+    _print_status(f"Granted job allocation {placeholder.job}", quiet)
     if "bell" in parsed and sys.stderr.isatty():
         sys.stderr.write(verbatim("\a", sys.stderr))
-    if alone:
+    if no_shell:
         return 0
     code = 1
     try:
         if parsed.words:
-            code = _run(parsed, made)
+            code = _run(parsed, placeholder)
         else:
             shell = os.environ.get("SHELL", "/bin/sh")
-            code = on_terminal(agents, made.allocation, [shell], os.getcwd(), os.environ)
+            code = on_terminal(agents, placeholder.allocation, [shell], os.getcwd(), os.environ)
     finally:
-        if made.revoked.is_set():
-            _say(f"Job allocation {made.job} has been revoked.", quiet)
+        if placeholder.revoked.is_set():
+            _print_status(f"Job allocation {placeholder.job} has been revoked.", quiet)
         else:
-            _say(f"Relinquishing job allocation {made.job}", quiet)
-            made.end(0)
+            _print_status(f"Relinquishing job allocation {placeholder.job}", quiet)
+            placeholder.release(0)
     return code
 
 
-def _slurm_variables(made: NewAllocation) -> dict[str, str]:
+def _slurm_variables(placeholder: NewAllocation) -> dict[str, str]:
     of_task = ("PROCID", "LOCALID", "NODEID", "GTIDS", "TASK_PID")
-    names = [name for name in made.allocation.variables if name.startswith("SLURM_")]
-    return {name: made.allocation.variables[name] for name in names if not name.endswith(of_task)}
+    names = [name for name in placeholder.allocation.variables if name.startswith("SLURM_")]
+    return {name: placeholder.allocation.variables[name] for name in names if not name.endswith(of_task)}
 
 
-def _run(parsed: Parsed, made: NewAllocation) -> int:
+def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
     """Ctrl-C is the command's. It is told when its nodes are gone: as `--kill-command` says, or on a terminal."""
-    told = parse_signal(parsed.get("kill-command") or "TERM") if "kill-command" in parsed else 0
-    told = told or (signal.SIGHUP if sys.stdin.isatty() else 0)
+    kill_signal = parse_signal(parsed.get("kill-command") or "TERM") if "kill-command" in parsed else 0
+    kill_signal = kill_signal or (signal.SIGHUP if sys.stdin.isatty() else 0)
     try:
-        with ctrl_c_for_others():
-            process = subprocess.Popen(parsed.words, env={**os.environ, **_slurm_variables(made)})
-            if told:
-                threading.Thread(target=_end_when_revoked, args=(made, process, told), daemon=True).start()
-            for number in ENDS_WAIT:
+        with ignore_ctrl_c():
+            process = subprocess.Popen(parsed.words, env={**os.environ, **_slurm_variables(placeholder)})
+            if kill_signal:
+                threading.Thread(
+                    target=_signal_when_revoked, args=(placeholder, process, kill_signal), daemon=True
+                ).start()
+            for number in ABORT_SIGNALS:
                 signal.signal(number, lambda number, _: process.send_signal(number))
             code = process.wait()
     except OSError as error:
@@ -75,11 +89,11 @@ def _run(parsed: Parsed, made: NewAllocation) -> int:
     return code if code >= 0 else 128 - code
 
 
-def _end_when_revoked(made: NewAllocation, process: subprocess.Popen[bytes], told: int) -> None:
-    made.revoked.wait()
-    process.send_signal(told)
+def _signal_when_revoked(placeholder: NewAllocation, process: subprocess.Popen[bytes], kill_signal: int) -> None:
+    placeholder.revoked.wait()
+    process.send_signal(kill_signal)
 
 
-def _say(text: str, quiet: bool) -> None:
+def _print_status(text: str, quiet: bool) -> None:
     if not quiet:
         print(f"salloc: {text}", file=sys.stderr, flush=True)

@@ -11,14 +11,14 @@ from typing import Any
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
 from node.cli.task_pages import with_all_tasks
-from node.cli.umask import own_umask
-from node.slurm.commands.agent_client import Agent
+from node.cli.umask import current_umask
+from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.submission import on_enough_nodes, submit, submit_line
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
-from node.slurm.host_files import with_hosts_of_files
-from node.slurm.job_id_ports import port_doubt
-from node.slurm.option_parser import HelpAsked, OptionError, Parsed, refuse
-from node.slurm.request import Submission, doubts, job_body
+from node.slurm.host_files import expand_host_files
+from node.slurm.job_id_ports import port_warning
+from node.slurm.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
+from node.slurm.request import Submission, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH, from_environment
 from node.slurm.submission_messages import BATCH_FAILED, expected_start
 
@@ -32,32 +32,34 @@ def main(arguments: Sequence[str]) -> int:
         parsed = given[0]
         text = _text(parsed)
         lines = script_components(text)
-    except HelpAsked:
+    except HelpRequested:
         raise
     except OptionError as error:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    told = [line for each in (*given, *lines) for line in refuse(each, SBATCH)]
-    usual = from_environment("SBATCH", SBATCH, os.environ)
+    ignored_warnings = [line for each in (*given, *lines) for line in check_support(each, SBATCH)]
+    environment_options = from_environment("SBATCH", SBATCH, os.environ)
     options, *others = (
-        with_hosts_of_files({**(of_script or Parsed()).values, **usual, **(typed or Parsed()).values})
+        expand_host_files(
+            {**(of_script or ParsedOptions()).values, **environment_options, **(typed or ParsedOptions()).values}
+        )
         for of_script, typed in zip_longest(lines, given)
     )
     if "verbose" in options:
-        print("\n".join(f"sbatch: {each}" for each in told), file=sys.stderr)
+        print("\n".join(f"sbatch: {each}" for each in ignored_warnings), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
-    for doubt in doubts(options, submission.directory):
-        print(f"sbatch: {doubt}", file=sys.stderr)
+    for warning in submission_warnings(options, submission.directory):
+        print(f"sbatch: {warning}", file=sys.stderr)
     has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
-    if not has_own_ports and (doubt := port_doubt(text)):
-        print(f"sbatch: {doubt}", file=sys.stderr)
+    if not has_own_ports and (warning := port_warning(text)):
+        print(f"sbatch: {warning}", file=sys.stderr)
     if others:
         return _submit(job_body(options, submission, others), options)
-    return on_enough_nodes(Agent().ask, options, lambda chosen: _submit(job_body(chosen, submission), chosen))
+    return on_enough_nodes(AgentClient().request, options, lambda chosen: _submit(job_body(chosen, submission), chosen))
 
 
-def _components(arguments: Sequence[str]) -> list[Parsed]:
+def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
     """The options of each of a job's components, which have a colon between them; the script is the first one's."""
     components = [SBATCH.parse(arguments)]
     while components[-1].words[:1] == [":"]:
@@ -66,7 +68,7 @@ def _components(arguments: Sequence[str]) -> list[Parsed]:
     return components
 
 
-def _text(parsed: Parsed) -> str:
+def _text(parsed: ParsedOptions) -> str:
     """The script: a command that is wrapped in one, a file, or standard input."""
     if "wrap" not in parsed:
         return _read(parsed.words[:1])
@@ -96,7 +98,7 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
         name="wrap" if "wrap" in options else name,
         arguments=tuple(words[1:]),
         directory=os.getcwd(),
-        umask=own_umask(),
+        umask=current_umask(),
         environment=dict(os.environ),
         login=login_environment,
         line=submit_line(),
@@ -104,12 +106,12 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
 
 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
-    agent = Agent()
+    agent = AgentClient()
     if "test-only" in options:
-        forecast = agent.ask("POST", "/v1/jobs?test_only=1", body)
+        forecast = agent.request("POST", "/v1/jobs?test_only=1", body)
         print(f"sbatch: {expected_start(body, forecast)}", file=sys.stderr)
         return 0
-    job = submit(agent.ask, body, BATCH_FAILED)
+    job = submit(agent.request, body, BATCH_FAILED)
     if "parsable" in options:
         print(job)
     elif "quiet" not in options:

@@ -17,7 +17,7 @@ OPTIONS = table_of(
     flags="force/f preserve/p verbose/v help usage version/V",
     optional="compress/C",
 )
-ARRIVES = r"""
+RECEIVE_SCRIPT = r"""
 to=$1
 [ -d "$to" ] && to=${to%/}/$2
 if [ -e "$to" ] && [ -z "$5" ]; then echo "sbcast: error: $(hostname): $to: File exists" >&2; exit 1; fi
@@ -40,14 +40,14 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError("error: Need a job id to run this command.  Run from within a Slurm job, or use --jobid")
     try:
         descriptor = os.open(source, os.O_RDONLY)
-        facts = os.fstat(descriptor)
+        file_stat = os.fstat(descriptor)
     except OSError as error:
         raise OptionError(f"error: Can't open `{source}`: {error.strerror}") from None
-    if not stat.S_ISREG(facts.st_mode):
+    if not stat.S_ISREG(file_stat.st_mode):
         raise OptionError(f"error: Can't copy `{source}`: not a regular file")
     os.dup2(descriptor, 0)
-    kept = str(facts.st_mtime) if "preserve" in parsed else ""
-    mode = f"{stat.S_IMODE(facts.st_mode) & 0o777:o}"
-    told = (target, os.path.basename(source), mode, kept, "yes" if "force" in parsed else "")
+    mtime = str(file_stat.st_mtime) if "preserve" in parsed else ""
+    mode = f"{stat.S_IMODE(file_stat.st_mode) & 0o777:o}"
+    script_arguments = (target, os.path.basename(source), mode, mtime, "yes" if "force" in parsed else "")
     step = ("--overlap", "--ntasks-per-node=1", f"--jobid={job}", "--job-name=sbcast")
-    return srun([*step, "sh", "-c", ARRIVES, "sbcast", *told])
+    return srun([*step, "sh", "-c", RECEIVE_SCRIPT, "sbcast", *script_arguments])

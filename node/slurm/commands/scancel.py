@@ -11,13 +11,13 @@ from typing import Any
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
-from node.slurm.commands.agent_client import Agent, own_name, unknown_users
-from node.slurm.job_selection import by_jobs, filters, is_kept
+from node.slurm.commands.agent_client import AgentClient, current_user, unknown_users
+from node.slurm.job_selection import filters, is_selected, resolve_element_ids
 from node.slurm.jobs import UNFINISHED, lines, read_states
-from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.steps import PROGRAM
 from node.slurm.syntax import parse_signal
-from scheduler.model.ranges import Ranges, common, joined
+from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
 OPTIONS = table_of(
     values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u "
@@ -25,7 +25,7 @@ OPTIONS = table_of(
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
 )
 _STEP = re.compile(r"(\d{1,19})(?:_(\d{1,10}))?\.(\d{1,9})", re.ASCII)
-STARTS_S, LOOK_S = 5.0, 0.1
+START_TIMEOUT_S, POLL_S = 5.0, 0.1
 FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
 
 
@@ -39,11 +39,11 @@ def main(arguments: Sequence[str]) -> int:
     if not parsed.words and not filtered:
         print("scancel: error: No job identification provided", file=sys.stderr)
         return 1
-    code, agent = 0, Agent()
+    code, agent = 0, AgentClient()
     if not filtered:
         for word in parsed.words:
             step = _STEP.fullmatch(word)
-            code |= _end_step(parsed, step) if step is not None else _end(agent, parsed, *_job(word))
+            code |= _cancel_step(parsed, step) if step is not None else _cancel(agent, parsed, *_job(word))
         return code
     ids = [_job(word) for word in parsed.words]
     query = {"state": "pending,running", "tasks": "live"}
@@ -53,16 +53,18 @@ def main(arguments: Sequence[str]) -> int:
     code = int(bool(agent.missing))  # what may run there is not ended
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
-    ids, given, in_states = by_jobs(jobs, ids), filters(parsed, empty_counts=True), _states(parsed)
+    ids, given, in_states = resolve_element_ids(jobs, ids), filters(parsed, empty_counts=True), _states(parsed)
     if "me" in parsed:
-        given["user uid"] = [own_name()]
+        given["user uid"] = [current_user()]
     for job in jobs:
-        chosen_lines = [line for line in lines(job) if line.state in in_states and is_kept(line, given, ids)]
+        chosen_lines = [line for line in lines(job) if line.state in in_states and is_selected(line, given, ids)]
         if chosen_lines:
             whole = len(chosen_lines) == len(list(lines(job)))
-            chosen = () if whole else joined(*(line.elements for line in chosen_lines))
-            named = joined(*(ranges for each, ranges in ids if each == job["id"]))
-            code |= _end(agent, parsed, job["id"], common(chosen, named) if chosen and named else chosen or named)
+            chosen = () if whole else union_ranges(*(line.elements for line in chosen_lines))
+            named = union_ranges(*(ranges for each, ranges in ids if each == job["id"]))
+            code |= _cancel(
+                agent, parsed, job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named
+            )
     return code
 
 
@@ -74,7 +76,7 @@ def _is_signal(name: str) -> bool:
     return True
 
 
-def _end_step(parsed: Parsed, step: re.Match[str]) -> int:
+def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
     """`7.0`, `7_3.0`: signal the `srun` that runs it, which passes it on."""
     from node.cli.connect import agents
     from node.cli.exec_session import ExecSession
@@ -84,7 +86,7 @@ def _end_step(parsed: Parsed, step: re.Match[str]) -> int:
     try:
         session = ExecSession(agents(), job, {"argv": words, "task": tasks[0][0] if tasks else 0})
         session.end_input()
-        code = [ended for _, _, ended in session.output()][-1]
+        code = [exit_code for _, _, exit_code in session.output()][-1]
     except ApiProblem as problem:
         return _failed(parsed, job, problem)
     if code and "quiet" not in parsed:
@@ -100,14 +102,14 @@ def _job(word: str) -> tuple[int, Ranges]:
         raise OptionError(f"error: Invalid job id {word}") from None
 
 
-def _states(parsed: Parsed) -> frozenset[str]:
+def _states(parsed: ParsedOptions) -> frozenset[str]:
     try:
         return read_states(parsed.each("state")) or frozenset(UNFINISHED)
     except ValueError as error:
         raise OptionError(f"error: Invalid job state specified: {error}") from None
 
 
-def _end(agent: Agent, parsed: Parsed, job: int, tasks: Ranges = ()) -> int:
+def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges = ()) -> int:
     """End a job or tasks of it, or signal them; return what it means for the exit code."""
     if "interactive" in parsed and not _confirmed(job):
         return 0
@@ -119,7 +121,7 @@ def _end(agent: Agent, parsed: Parsed, job: int, tasks: Ranges = ()) -> int:
             body: dict[str, Any] = {"signal": name, "whom": whom}
             _signal(agent, job, f"{path}/signal", body)
         else:
-            agent.ask("DELETE", path)
+            agent.request("DELETE", path)
     except ApiProblem as problem:
         return _failed(parsed, job, problem)
     if "verbose" in parsed:
@@ -127,25 +129,25 @@ def _end(agent: Agent, parsed: Parsed, job: int, tasks: Ranges = ()) -> int:
     return 0
 
 
-def _signal(agent: Agent, job: int, path: str, body: dict[str, Any]) -> None:
+def _signal(agent: AgentClient, job: int, path: str, body: dict[str, Any]) -> None:
     """A job that is just being started gets its signal once it runs, as there."""
-    until_s = time.monotonic() + STARTS_S
+    until_s = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            agent.ask("POST", path, body)
+            agent.request("POST", path, body)
         except ApiProblem as problem:
             if problem.status != 409 or time.monotonic() > until_s or not _is_starting(agent, job):
                 raise
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         else:
             return
 
 
-def _is_starting(agent: Agent, job: int) -> bool:
+def _is_starting(agent: AgentClient, job: int) -> bool:
     return any(each["state"] == "pending" and not each["waits_for"] for each in agent.jobs(tasks="live", ids=job))
 
 
-def _failed(parsed: Parsed, job: int, problem: ApiProblem) -> int:
+def _failed(parsed: ParsedOptions, job: int, problem: ApiProblem) -> int:
     if problem.status == 404:
         if "quiet" not in parsed:
             print(f"scancel: error: Kill job error on job id {job}: Invalid job id specified", file=sys.stderr)

@@ -12,13 +12,13 @@ from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.base.terminal.streams import print_file
 from node.slurm import job_changes
-from node.slurm.commands.agent_client import Agent, target
+from node.slurm.commands.agent_client import AgentClient, target
 from node.slurm.commands.scontrol_show import show
-from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
-from scheduler.model.ranges import Ranges, has
+from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(
     values="clusters/M uid/u",
@@ -42,7 +42,7 @@ def main(arguments: Sequence[str]) -> int:
     if not parsed.words:
         raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show job 1001`.")
     verb, *words = parsed.words
-    orders: dict[str, Callable[[list[str]], int]] = {
+    actions: dict[str, Callable[[list[str]], int]] = {
         "show": lambda words: show(
             words, one_line="oneliner" in parsed, as_json="json" in parsed, details="details" in parsed
         ),
@@ -60,49 +60,51 @@ def main(arguments: Sequence[str]) -> int:
         "reconfigure": lambda _: 0,  # settings hold at once
         "version": lambda _: bool(print("slurm 23.11.4")),
     }
-    matching = [name for name in orders if name == verb.lower()] or [n for n in orders if n.startswith(verb.lower())]
+    matching = [name for name in actions if name == verb.lower()] or [n for n in actions if n.startswith(verb.lower())]
     if len(matching) != 1:
         print(f"invalid keyword: {verb}", file=sys.stderr)
         return 1
-    return orders[matching[0]](words)
+    return actions[matching[0]](words)
 
 
-def _listed(words: Sequence[str]) -> list[str]:
+def _split_job_list(words: Sequence[str]) -> list[str]:
     """Return the jobs of lists such as `1001,2001_[1,3]`."""
     return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
 
 
-def _each_job(words: Sequence[str], order: str) -> int:
+def _each_job(words: Sequence[str], action: str) -> int:
     """Carry out an order for every job named; `requeue` answers before the job is stopped, as a job may ask itself."""
     code = 0
-    for word in _listed(words):
+    for word in _split_job_list(words):
         try:
             job, ranges = parse_job(word.partition("=")[2] or word)
         except InvalidValue:
             print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
             return 1
         tasks = f".{format_ranges(ranges)}" if ranges else ""
-        if order == "requeue":  # a job that asks for itself is told to end before its own call has returned
+        if action == "requeue":  # a job that asks for itself is told to end before its own call has returned
             for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(each, signal.SIG_IGN)
         try:
-            if order in ("freeze", "thaw"):
-                _set_frozen(Agent(), job, ranges, order)
+            if action in ("freeze", "thaw"):
+                _set_frozen(AgentClient(), job, ranges, action)
             else:
-                Agent().ask("POST", f"/v1/jobs/{job}{tasks}/{order}")
+                AgentClient().request("POST", f"/v1/jobs/{job}{tasks}/{action}")
         except ApiProblem as problem:
             print(f"{INVALID_JOB if problem.status == 404 else problem} for job {word}", file=sys.stderr)
             code = 1
     return code
 
 
-def _set_frozen(agent: Agent, job: int, ranges: Ranges, order: str) -> None:
+def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> None:
     """Stop all that runs of a job, or of its elements that are meant, or let it go on; ApiProblem."""
     jobs = agent.jobs(ids=job, tasks="live")
-    ((job, ranges),) = by_jobs(jobs, [(job, ranges)])
+    ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
     running = [task["index"] for each in jobs for task in each["listed"] if task["state"] == "running"]
-    for index in [each for each in running if not ranges or has(ranges, each)] or [ranges[0][0] if ranges else 0]:
-        agent.ask("POST", f"/v1/jobs/{job}/{order}?task={index}")
+    for index in [each for each in running if not ranges or ranges_contain(ranges, each)] or [
+        ranges[0][0] if ranges else 0
+    ]:
+        agent.request("POST", f"/v1/jobs/{job}/{action}?task={index}")
 
 
 def _path(word: str) -> str:
@@ -112,7 +114,7 @@ def _path(word: str) -> str:
 
 
 def _wait(words: Sequence[str]) -> int:
-    while Agent().get(_path(words[0]), wait_s=30)["state"] == "pending":
+    while AgentClient().get(_path(words[0]), wait_s=30)["state"] == "pending":
         pass
     print(f"scontrol: Nodes are ready for job {words[0]}", file=sys.stderr)
     return 0
@@ -137,19 +139,19 @@ def _update(words: Sequence[str]) -> int:
     raise OptionError("error: Specify what to update with JobId=, NodeName= or PartitionName=")
 
 
-def _whole(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:
+def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:
     """Return what is given by its whole names; OptionError for what can't be changed."""
     by_name = {}
     for name, value in given.items():
-        whole = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
-        if not whole:
+        full_name = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
+        if not full_name:
             raise OptionError(f"error: Update of this parameter is not supported: {name}")
-        by_name[whole] = value
+        by_name[full_name] = value
     return by_name
 
 
 def _update_jobs(jobs: str, given: dict[str, str]) -> int:
-    fields = _whole(given, job_changes.FIELDS)
+    fields = _expand_names(given, job_changes.FIELDS)
     if not fields:
         raise OptionError("error: No changes specified")
     codes = []
@@ -157,35 +159,37 @@ def _update_jobs(jobs: str, given: dict[str, str]) -> int:
         del fields["Priority"]
         codes.append(_each_job([jobs], "hold"))
     if fields:
-        codes += [_update_job(Agent(), job, fields) for job in _listed([jobs]) or [jobs]]
+        codes += [_update_job(AgentClient(), job, fields) for job in _split_job_list([jobs]) or [jobs]]
     return max(codes)
 
 
-def _update_job(agent: Agent, job: str, fields: Mapping[str, str]) -> int:
+def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     listed = agent.jobs(tasks="live", ids=parse_job(job)[0])
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
-    (named,) = by_jobs(listed, [parse_job(job)])
-    meant = [line for line in lines(listed[0]) if is_meant(line, *named)]
-    asked, start_unix_s = (meant[0].asked, meant[0].start_unix_s) if len(meant) == 1 else (listed[0]["asked"], 0.0)
+    (named,) = resolve_element_ids(listed, [parse_job(job)])
+    selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
+    spec, start_unix_s = (
+        (selected[0].asked, selected[0].start_unix_s) if len(selected) == 1 else (listed[0]["asked"], 0.0)
+    )
     try:
         nodes_max = len(agent.get("/v1/nodes")) if "NumNodes" in fields else 0
-        agent.ask("PATCH", _path(job), job_changes.change_body(fields, asked, nodes_max, start_unix_s))
+        agent.request("PATCH", _path(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
     except ApiProblem as problem:
-        why, sentence = str(problem), job_changes.refusal(problem, listed[0]["state"])
+        detail, sentence = str(problem), job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
-        why, sentence = str(error), job_changes.not_understood(error)
+        detail, sentence = str(error), job_changes.invalid_value_message(error)
     else:
         return 0
-    print(f"scontrol: error: {why}\n{sentence} for job {job}", file=sys.stderr)
+    print(f"scontrol: error: {detail}\n{sentence} for job {job}", file=sys.stderr)
     return 1
 
 
 def _update_node(names: str, given: dict[str, str]) -> int:
-    given = _whole(given, NODE_FIELDS)
+    given = _expand_names(given, NODE_FIELDS)
     state, reason = given.get("State", "").lower(), given.get("Reason", "")
-    orders = {
+    actions = {
         "drain": "drain",
         "down": "cordon",
         "fail": "drain",
@@ -193,34 +197,34 @@ def _update_node(names: str, given: dict[str, str]) -> int:
         "undrain": "uncordon",
         "idle": "uncordon",
     }
-    if state not in orders:
+    if state not in actions:
         raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
-        Agent().ask("POST", target(f"/v1/nodes/{name}/{orders[state]}", {"reason": reason}))
+        AgentClient().request("POST", target(f"/v1/nodes/{name}/{actions[state]}", {"reason": reason}))
     return 0
 
 
 def _update_partition(name: str, given: dict[str, str]) -> int:
-    agent = Agent()
-    now = next(
+    agent = AgentClient()
+    current = next(
         (each for each in agent.get("/v1/settings") if (each["kind"], each["name"]) == ("partition", name)), None
     )
-    if now is None:
+    if current is None:
         print("Invalid partition name specified", file=sys.stderr)
         return 1
-    body = {field: value for field, value in now.items() if field not in ("kind", "name")}
+    body = {field: value for field, value in current.items() if field not in ("kind", "name")}
     if "state" in given:
         body["open"] = given["state"].upper() == "UP"
     if "maxtime" in given:
         body["time_limit_max_s"] = parse_time(given["maxtime"])
     if "default" in given:
         body["default"] = given["default"].upper() == "YES"
-    agent.ask("PUT", f"/v1/settings/partition/{name}", body)
+    agent.request("PUT", f"/v1/settings/partition/{name}", body)
     return 0
 
 
 def _ping(as_json: bool) -> int:
-    nodes = Agent().get("/v1/nodes")
+    nodes = AgentClient().get("/v1/nodes")
     leader = next((node["name"] for node in nodes if node["leader"]), "none")
     if as_json:
         from node.slurm.documents import document
@@ -235,7 +239,7 @@ def _write(words: Sequence[str]) -> int:
     """`write batch_script JOB [FILE|-]`."""
     if len(words) < 2 or words[0] != "batch_script":
         raise OptionError("error: use `write batch_script JOB [FILE]`")
-    text = Agent().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
+    text = AgentClient().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
     target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
     if target == "-":
         print_file(text)

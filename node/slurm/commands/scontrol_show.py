@@ -13,9 +13,9 @@ from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.base.notation.task_ranges import parse_job
 from node.slurm import show as entries
-from node.slurm.commands.agent_client import Agent
-from node.slurm.job_selection import by_jobs, is_meant
-from node.slurm.jobs import Line, lines
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.job_selection import matches_selector, resolve_element_ids
+from node.slurm.jobs import JobRow, lines
 from node.slurm.nodes import partitions
 from node.slurm.request import KILL_WAIT_S
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES
@@ -74,7 +74,7 @@ _PLAIN: Mapping[str, Callable[[str], str]] = {
 
 def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
     """Nodes, partitions, and what operators set."""
-    agent = Agent()
+    agent = AgentClient()
     settings = agent.get("/v1/settings")
     if kind in ("reservation", "license"):
         name = "licence" if kind == "license" else kind
@@ -82,13 +82,13 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
         shown: list[Any] = list(map(entries.licence_entry if kind == "license" else entries.reservation_entry, chosen))
     else:
         nodes = agent.get("/v1/nodes")
-        parted, names = partitions(nodes, settings), set(expand_hosts(value))
+        all_partitions, names = partitions(nodes, settings), set(expand_hosts(value))
         if kind == "partition":
-            chosen = [each for each in parted if value in ("", each.name)]
+            chosen = [each for each in all_partitions if value in ("", each.name)]
             shown = list(map(entries.partition_entry, chosen))
         else:
             chosen = [node for node in nodes if not names or node["name"] in names]
-            shown = [entries.node_entry(node, parted) for node in chosen]
+            shown = [entries.node_entry(node, all_partitions) for node in chosen]
     if not as_json:
         return _print(shown, one_line, kind, value)
     from node.slurm import node_documents as of
@@ -98,7 +98,7 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
         "reservation": of.reservation_document,
         "license": of.licence_document,
         "partition": of.partition_document,
-        "node": lambda node: of.node_document(node, parted),
+        "node": lambda node: of.node_document(node, all_partitions),
     }
     print(document(**{f"{kind}s": list(map(make[kind], chosen))}))
     return 0
@@ -123,11 +123,11 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
         print("scontrol_print_job error: Invalid job id specified", file=sys.stderr)
         return 1
     query: dict[str, object] = {"ids": job} if job else {"active_since": int(time.time() - 300)}
-    agent = Agent()
+    agent = AgentClient()
     jobs = agent.jobs(tasks="all", **query)
     agent.add_expected_starts(jobs)
-    ((job, ranges),) = by_jobs(jobs, [(job, ranges)])
-    shown = [line for each in jobs for line in lines(each) if not ranges or is_meant(line, job, ranges)]
+    ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
+    shown = [line for each in jobs for line in lines(each) if not ranges or matches_selector(line, job, ranges)]
     if not shown and job:
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1
@@ -143,17 +143,17 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     return _print([entries.job_entry(line, details=details) for line in shown], one_line, kind, "")
 
 
-def _steps(agent: Agent, running: Sequence[Line]) -> Iterator[Line]:
+def _steps(agent: AgentClient, running: Sequence[JobRow]) -> Iterator[JobRow]:
     from node.slurm.accounting import running_steps
-    from node.slurm.commands.sacct import steps_asked
+    from node.slurm.commands.sacct import step_fetcher
 
-    steps_of = steps_asked(agent)
+    steps_of = step_fetcher(agent)
     for line in running:
         if line.state == "RUNNING":
             yield from running_steps(line, steps_of)
 
 
-def _step_document(line: Line) -> dict[str, Any]:
+def _step_document(line: JobRow) -> dict[str, Any]:
     return {
         "step": {"id": str(line.job["id"]), "name": line.name},
         "state": [line.state],

@@ -13,11 +13,11 @@ from urllib.parse import quote
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.host.login_environment import login_environment
-from node.base.notation.timezone import own_timezone
+from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
-from node.slurm.commands.agent_client import Agent, own_name
-from node.slurm.crontab import Entry, entries
-from node.slurm.option_parser import OptionError, refuse, table_of
+from node.slurm.commands.agent_client import AgentClient, current_user
+from node.slurm.crontab import CrontabEntry, entries
+from node.slurm.option_parser import OptionError, check_support, table_of
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import SBATCH
 
@@ -33,8 +33,8 @@ EXAMPLE = (
 def main(arguments: Sequence[str]) -> int:
     """Do one of the four, of the own crontab or, for operators, of another user's."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    agent, user = Agent(), parsed.get("user") or own_name()
-    whose = f"?owner={quote(user, safe='')}" if "user" in parsed else ""
+    agent, user = AgentClient(), parsed.get("user") or current_user()
+    owner_query = f"?owner={quote(user, safe='')}" if "user" in parsed else ""
     installed = _installed(agent, user)
     if "list" in parsed:
         if not installed:
@@ -42,8 +42,8 @@ def main(arguments: Sequence[str]) -> int:
             return 1
         print_file("".join(each["source"] for each in installed))
     elif "remove" in parsed:
-        _remove(agent, installed, whose)
-    elif whose:
+        _remove(agent, installed, owner_query)
+    elif owner_query:
         raise OptionError(
             "error: Another user's crontab can only be listed or removed, because jobs run as the submitting user."
         )
@@ -55,15 +55,15 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _installed(agent: Agent, user: str) -> list[dict[str, Any]]:
+def _installed(agent: AgentClient, user: str) -> list[dict[str, Any]]:
     """The schedules that are entries of the user's crontab, in their order."""
     entries = [each for each in agent.get("/v1/schedules", owner=user) if each["name"].startswith(PREFIX)]
     return sorted(entries, key=lambda each: int(each["name"].removeprefix(PREFIX)))
 
 
-def _remove(agent: Agent, installed: Sequence[dict[str, Any]], whose: str = "") -> None:
+def _remove(agent: AgentClient, installed: Sequence[dict[str, Any]], owner_query: str = "") -> None:
     for each in installed:
-        agent.ask("DELETE", f"/v1/schedules/{each['name']}{whose}")
+        agent.request("DELETE", f"/v1/schedules/{each['name']}{owner_query}")
 
 
 def _read(path: str) -> str:
@@ -75,13 +75,13 @@ def _read(path: str) -> str:
         raise OptionError(f"error: {path} is not valid UTF-8") from None
 
 
-def _install(agent: Agent, text: str, installed: Sequence[dict[str, Any]]) -> None:
+def _install(agent: AgentClient, text: str, installed: Sequence[dict[str, Any]]) -> None:
     """Have these entries and no others; a wrong one changes nothing."""
     bodies = [(entry, _body(entry)) for entry in entries(text)]
     for test in ("?test=1", ""):
         for number, (entry, body) in enumerate(bodies, 1):
             try:
-                agent.ask("PUT", f"/v1/schedules/{PREFIX}{number}{test}", body)
+                agent.request("PUT", f"/v1/schedules/{PREFIX}{number}{test}", body)
             except ApiProblem as problem:
                 raise OptionError(f"error: line {entry.line}: {problem}") from None
     _remove(agent, [each for each in installed if int(each["name"].removeprefix(PREFIX)) > len(bodies)])
@@ -90,9 +90,9 @@ def _install(agent: Agent, text: str, installed: Sequence[dict[str, Any]]) -> No
         print(f"scrontab: warning: {warning}", file=sys.stderr)
 
 
-def _body(entry: Entry) -> dict[str, Any]:
+def _body(entry: CrontabEntry) -> dict[str, Any]:
     """The request for an entry: a batch job in the home of its user, with the environment of a login."""
-    refuse(entry.options, SBATCH)
+    check_support(entry.options, SBATCH)
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
     submission = Submission(entry.script(), name, home, login=login_environment)
@@ -100,11 +100,11 @@ def _body(entry: Entry) -> dict[str, Any]:
         body = job_body({"export": "NONE", **entry.options.values}, submission)
     except InvalidValue as error:
         raise OptionError(f"error: line {entry.line}: {error}") from None
-    timezone = entry.variables.get("CRON_TZ") or own_timezone()
+    timezone = entry.variables.get("CRON_TZ") or local_timezone()
     return {**body, "every": entry.every, "timezone": timezone, "source": entry.source}
 
 
-def _edit(agent: Agent, installed: Sequence[dict[str, Any]]) -> int:
+def _edit(agent: AgentClient, installed: Sequence[dict[str, Any]]) -> int:
     """Let the user's editor change the crontab, until it can be taken or the user gives up."""
     editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
     with tempfile.NamedTemporaryFile("w+", prefix="scrontab-") as file:

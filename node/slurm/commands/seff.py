@@ -6,15 +6,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node.agent.notify.advice import Use, advice, use_of
+from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
 from node.base.notation.task_ranges import parse_job
-from node.slurm.commands.agent_client import Agent
-from node.slurm.job_selection import by_jobs, is_meant
-from node.slurm.jobs import Line, lines
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.job_selection import matches_selector, resolve_element_ids
+from node.slurm.jobs import JobRow, lines
 from node.slurm.option_parser import OptionError, table_of
-from scheduler.model.ranges import Ranges, has
+from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(
     flags="debug/d help/h",
@@ -36,12 +36,12 @@ def main(arguments: Sequence[str]) -> int:
             job, ranges = parse_job(word)
         except InvalidValue:
             raise OptionError(f"error: {word!r} is not a valid job ID.") from None
-        jobs = Agent().jobs(ids=job, tasks="all")
+        jobs = AgentClient().jobs(ids=job, tasks="all")
         if not jobs:
             print(f"Job not found: {word}", file=sys.stderr)
             code = 1
             continue
-        ((_, ranges),) = by_jobs(jobs, [(job, ranges)])
+        ((_, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
         for text in _report(jobs[0], ranges):
             print(text)
     return code
@@ -50,11 +50,11 @@ def main(arguments: Sequence[str]) -> int:
 def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     from node.slurm.job_columns import group_name
 
-    shown = [each for each in lines(job) if is_meant(each, job["id"], ranges)]
-    listed = [task for task in job["listed"] if not ranges or has(ranges, task["index"])]
+    shown = [each for each in lines(job) if matches_selector(each, job["id"], ranges)]
+    listed = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
     if not shown:
         return [f"Job not found: {job['id']}"]
-    line, use = next((each for each in shown if each.state in FAILURES), shown[0]), use_of(listed)
+    line, use = next((each for each in shown if each.state in FAILURES), shown[0]), summarize_usage(listed)
     code, _, signal = line.exit_code.partition(":")
     code = code if signal == "0" else line.exit_code
     report = [f"Job ID: {line.id if ranges else job['id']}", "Cluster: fofoca"]
@@ -69,10 +69,10 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     return [*report, *_efficiency(line, use), *(f"Advice: {each}" for each in advice(line.asked, use))]
 
 
-def _efficiency(line: Line, use: Use) -> list[str]:
+def _efficiency(line: JobRow, use: JobUsage) -> list[str]:
     """Of several tasks their times together, and the most memory of one: what each asked for."""
     cores = max(1, line.cpus // line.node_count)
-    reserved_s, asked_bytes = use.run_s * line.asked.get("cpu_milli", 0) / 1000, line.asked.get("memory_bytes", 0)
+    reserved_s, requested_bytes = use.run_s * line.asked.get("cpu_milli", 0) / 1000, line.asked.get("memory_bytes", 0)
     return [
         *([f"Tasks: {use.tasks}"] if use.tasks > 1 else []),
         *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),
@@ -80,7 +80,7 @@ def _efficiency(line: Line, use: Use) -> list[str]:
         f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
         f"Job Wall-clock time: {format_elapsed(use.longest_s)}",
         f"Memory Utilized: {_size(use.peak_bytes)}",
-        f"Memory Efficiency: {_percent(use.peak_bytes, asked_bytes)} of {_size(asked_bytes)}",
+        f"Memory Efficiency: {_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}",
     ]
 
 

@@ -11,23 +11,23 @@ from typing import Any
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.terminal.streams import verbatim
-from node.slurm.columns import Field, by_letters, by_names, in_order, table
-from node.slurm.commands.agent_client import Agent
+from node.slurm.columns import Field, by_letters, by_names, sort_items, table
+from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.heading import print_date
-from node.slurm.job_columns import moment
+from node.slurm.job_columns import format_timestamp
 from node.slurm.nodes import (
+    AGGREGATE_COLUMNS,
     BY_LETTER,
     BY_NAME,
-    OF_MANY,
     STATES,
-    Group,
+    NodeGroup,
     Partition,
     in_state,
     partitions,
-    place_in_list,
+    sinfo_rank,
     state_of,
 )
-from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
 DEFAULT = "%#P %.5a %.10l %.6D %.6t %N"
 SUMMARY = "%#P %.5a %.10l %.16F %N"
@@ -35,7 +35,7 @@ BY_NODE = "%#N %.6D %.#P %6t"
 BY_NODE_LONG = "%#N %.6D %.#P %.11T %.4c %.8z %.6m %.8d %.6w %.8f %20E"
 LONG = "%#P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N"
 REASONS = "%20E %9u %19H %N"
-CHOOSE = ("list-reasons", "Node", "states", "nodes", "dead", "responding")
+NODE_SELECTORS = ("list-reasons", "Node", "states", "nodes", "dead", "responding")
 """Who asks for some nodes is not told of partitions that have none."""
 OPTIONS = table_of(
     values="format/o Format/O clusters/M iterate/i nodes/n partition/p sort/S states/t",
@@ -58,12 +58,12 @@ def main(arguments: Sequence[str]) -> int:
         time.sleep(max(1, int(parsed.get("iterate"))))
 
 
-def _show(parsed: Parsed) -> None:
-    agent = Agent()
+def _show(parsed: ParsedOptions) -> None:
+    agent = AgentClient()
     if "reservation" in parsed:
         _show_reservations(agent.get("/v1/settings"), header="noheader" not in parsed)
         return
-    nodes = [node for node in agent.get("/v1/nodes") if _keeps(parsed, node)]
+    nodes = [node for node in agent.get("/v1/nodes") if _passes_filters(parsed, node)]
     shown = partitions(nodes, agent.get("/v1/settings"))
     if "partition" in parsed:
         shown = [each for each in shown if each.name in parsed.each("partition")]
@@ -78,7 +78,7 @@ def _show(parsed: Parsed) -> None:
     fields = _fields(parsed, _widths(shown))
     groups = _groups(parsed, fields, shown)
     if order := parsed.get("sort") or os.environ.get("SINFO_SORT", ""):
-        groups = in_order(groups, order, BY_LETTER, {})
+        groups = sort_items(groups, order, BY_LETTER, {})
     for text in table(fields, groups, header="noheader" not in parsed):
         print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
 
@@ -95,18 +95,18 @@ def _show_reservations(settings: Iterable[Mapping[str, Any]], *, header: bool) -
     for each in settings:
         start_s, end_s = each["start_unix_s"], each["end_unix_s"]
         state = "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE"
-        span = (moment(start_s), moment(end_s), format_elapsed(end_s - start_s))
+        span = (format_timestamp(start_s), format_timestamp(end_s), format_elapsed(end_s - start_s))
         print(form.format(each["name"], state, *span, compress_hosts(each["nodes"])))
 
 
-def _keeps(parsed: Parsed, node: dict[str, str]) -> bool:
+def _passes_filters(parsed: ParsedOptions, node: dict[str, str]) -> bool:
     wanted, state = parsed.each("states"), state_of(node)
     alive = node["state"] in ("alive", "suspect")
     try:
         in_states = not wanted or any(in_state(node, word) for word in wanted)
     except ValueError as error:
-        told = f'error: Bad state string: "{error}"\nerror: valid states: {",".join(STATES)}'
-        raise OptionError(told) from None
+        message = f'error: Bad state string: "{error}"\nerror: valid states: {",".join(STATES)}'
+        raise OptionError(message) from None
     return (
         ("nodes" not in parsed or node["name"] in expand_hosts(parsed.get("nodes")))
         and in_states
@@ -116,19 +116,21 @@ def _keeps(parsed: Parsed, node: dict[str, str]) -> bool:
     )
 
 
-def _groups(parsed: Parsed, fields: Sequence[Field[Group]], shown: Iterable[Partition]) -> Iterable[Group]:
+def _groups(
+    parsed: ParsedOptions, fields: Sequence[Field[NodeGroup]], shown: Iterable[Partition]
+) -> Iterable[NodeGroup]:
     """Yield the lines: nodes that look the same in all that is shown are on one, whatever their partition."""
-    lines: dict[tuple[str, ...], Group] = {}
-    differing = [each.column for each in fields if each.column.header not in OF_MANY]
+    lines: dict[tuple[str, ...], NodeGroup] = {}
+    differing = [each.column for each in fields if each.column.header not in AGGREGATE_COLUMNS]
     for partition in shown:
-        if not partition.nodes and not any(each in parsed for each in CHOOSE):
-            yield Group(partition, ())
-        for node in sorted(partition.nodes, key=lambda node: 0 if "Node" in parsed else place_in_list(node)):
-            alone = Group(partition, (node,))
-            key = (*(column.value(alone) for column in differing), *((node["name"],) if "Node" in parsed else ()))
-            known = lines.setdefault(key, Group(partition, ()))
+        if not partition.nodes and not any(each in parsed for each in NODE_SELECTORS):
+            yield NodeGroup(partition, ())
+        for node in sorted(partition.nodes, key=lambda node: 0 if "Node" in parsed else sinfo_rank(node)):
+            single_node = NodeGroup(partition, (node,))
+            key = (*(column.value(single_node) for column in differing), *((node["name"],) if "Node" in parsed else ()))
+            known = lines.setdefault(key, NodeGroup(partition, ()))
             if all(other["name"] != node["name"] for other in known.nodes):
-                lines[key] = Group(known.partition, (*known.nodes, node))
+                lines[key] = NodeGroup(known.partition, (*known.nodes, node))
     yield from lines.values()
 
 
@@ -138,17 +140,17 @@ def _widths(shown: Iterable[Partition]) -> tuple[int, int]:
     return max(9, *names, 0), max(9, *(len(each.name) + each.default for each in shown), 0)
 
 
-def _fields(parsed: Parsed, widths: tuple[int, int]) -> Sequence[Field[Group]]:
+def _fields(parsed: ParsedOptions, widths: tuple[int, int]) -> Sequence[Field[NodeGroup]]:
     if "Format" in parsed:
         return by_names(parsed.get("Format"), BY_NAME)
     if "format" in parsed or "SINFO_FORMAT" in os.environ:
         return by_letters(parsed.get("format") or os.environ["SINFO_FORMAT"], BY_LETTER)
     long = "long" in parsed
     if "list-reasons" in parsed:
-        usual = REASONS
+        default_format = REASONS
     elif "Node" in parsed:
-        usual = BY_NODE_LONG if long else BY_NODE
+        default_format = BY_NODE_LONG if long else BY_NODE
     else:
-        usual = SUMMARY if "summarize" in parsed else LONG if long else DEFAULT
+        default_format = SUMMARY if "summarize" in parsed else LONG if long else DEFAULT
     node, partition = widths
-    return by_letters(usual.replace("#N", f"{node}N").replace("#P", f"{partition}P"), BY_LETTER)
+    return by_letters(default_format.replace("#N", f"{node}N").replace("#P", f"{partition}P"), BY_LETTER)

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
-from node.slurm.columns import Column, by_letters, in_order, table
-from node.slurm.commands.agent_client import Agent
-from node.slurm.jobs import Line, lines
+from node.slurm.columns import Column, by_letters, sort_items, table
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.jobs import JobRow, lines
 from node.slurm.option_parser import table_of
 
 OPTIONS = table_of(
@@ -23,34 +23,34 @@ AGE_MAX_S = 7 * 86_400
 """Slurm's PriorityMaxAge, of which normalized ages are parts."""
 
 
-def _age_s(line: Line) -> float:
+def _age_s(line: JobRow) -> float:
     return max(0.0, time.time() - float(line.job["submitted_unix_s"]))
 
 
-def _nothing(of: str) -> Callable[[Line], str]:
+def _constant(value: str) -> Callable[[JobRow], str]:
     """The other factors are part of the rank that the queue's leader keeps (`fofoca queue`)."""
-    return lambda _: of
+    return lambda _: value
 
 
-_TABLE: dict[str, tuple[str, Callable[[Line], str]]] = {
+_TABLE: dict[str, tuple[str, Callable[[JobRow], str]]] = {
     "i": ("JOBID", lambda line: line.id),
     "r": ("PARTITION", lambda line: line.partition),
     "u": ("USER", lambda line: line.job["owner"]),
     "o": ("ACCOUNT", lambda line: line.asked.get("account", "")),
-    "c": ("CLUSTER", _nothing("fofoca")),
+    "c": ("CLUSTER", _constant("fofoca")),
     "Y": ("PRIORITY", lambda line: str(line.asked.get("priority", 0) + int(_age_s(line)))),
     "y": ("PRIORITY", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.14f}"),
     "A": ("AGE", lambda line: str(int(_age_s(line)))),
     "a": ("AGE", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.7f}"),
     "N": ("NICE", lambda line: str(-line.asked.get("priority", 0))),
     **{
-        letter: (header, _nothing("0" if letter.isupper() else "0.0000000"))
+        letter: (header, _constant("0" if letter.isupper() else "0.0000000"))
         for upper, header in (
             ("S", "SITE"), ("B", "ASSOC"), ("F", "FAIRSHARE"), ("J", "JOBSIZE"), ("P", "PARTITION"), ("Q", "QOS"),
         )
         for letter in (upper, upper.lower())
     },
-    "T": ("TRES", _nothing("")),
+    "T": ("TRES", _constant("")),
 }  # fmt: skip
 COLUMNS = {letter: Column(header, value) for letter, (header, value) in _TABLE.items()}
 
@@ -59,8 +59,8 @@ def main(arguments: Sequence[str]) -> int:
     """Print the jobs that wait: a job's priority, and what of it comes of waiting."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     wanted = [parse_job(word)[0] for word in parsed.each("jobs") + parsed.words]
-    usual = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
-    fields = by_letters(parsed.get("format") or usual, COLUMNS)
+    default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
+    fields = by_letters(parsed.get("format") or default_format, COLUMNS)
     if "weights" in parsed:
         weights = (
             "Weights" if each.column.header == "JOBID" else "1" * (each.column.header == "AGE") for each in fields
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str]) -> int:
         print("".join(each.text(text) for each, text in zip(fields, weights, strict=True)))
         return 0
     query: dict[str, object] = {"ids": ",".join(map(str, wanted))} if wanted else {}
-    jobs = Agent().jobs(tasks="live", state="pending,running", **query)
+    jobs = AgentClient().jobs(tasks="live", state="pending,running", **query)
     waiting = [
         line
         for job in jobs
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str]) -> int:
         print("Unable to find jobs matching user/id(s) specified")
         return 0
     if "sort" in parsed:
-        waiting = in_order(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
+        waiting = sort_items(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
     for text in table(fields, waiting, header="noheader" not in parsed):
         print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0

@@ -11,19 +11,19 @@ from typing import Any
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
-from node.slurm.columns import by_letters, by_names, in_order, table
-from node.slurm.commands.agent_client import Agent, lacking, own_name, unknown_users
+from node.slurm.columns import by_letters, by_names, sort_items, table
+from node.slurm.commands.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.commands.heading import print_date
 from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
-from node.slurm.job_selection import Named, by_jobs, filters, is_kept
-from node.slurm.jobs import COMPACT, UNFINISHED, Line, lines, read_states
-from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.job_selection import JobSelector, filters, is_selected, resolve_element_ids
+from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
+from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
-KEPT_S = 300.0
+MIN_JOB_AGE_S = 300.0
 """Slurm's MinJobAge: for so long ended jobs are still shown to who asks for their states."""
 DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
-OF_START = ("START_TIME", "END_TIME")
+ESTIMATE_COLUMNS = ("START_TIME", "END_TIME")
 """Columns that tell of jobs that wait what only the queue's leader knows."""
 STEPS = "%.15i %.8j %.9P %.8u %.9M %N"
 OPTIONS = table_of(
@@ -56,8 +56,8 @@ def main(arguments: Sequence[str]) -> int:
         time.sleep(max(1, int(parsed.get("iterate"))))
 
 
-def _show(parsed: Parsed) -> int:
-    agent, as_json = Agent(), "json" in parsed or "yaml" in parsed
+def _show(parsed: ParsedOptions) -> int:
+    agent, as_json = AgentClient(), "json" in parsed or "yaml" in parsed
     fields = () if as_json else _fields(parsed)
     wanted = [_job(word) for word in _words(parsed, "jobs")]
     jobs = agent.jobs(**_query(parsed, wanted))
@@ -67,11 +67,14 @@ def _show(parsed: Parsed) -> int:
         return 1
     for name in unknown_users(parsed.each("user"), jobs):
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
-    if as_json or "S" in parsed.get("sort") or any(field.column.header in OF_START for field in fields):
+    if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
-    shown = sorted(_chosen(parsed, by_jobs(jobs, wanted), (line for job in jobs for line in lines(job))), key=_order)
+    shown = sorted(
+        _select_rows(parsed, resolve_element_ids(jobs, wanted), (line for job in jobs for line in lines(job))),
+        key=_order,
+    )
     if order := parsed.get("sort"):
-        shown = in_order(shown, order, BY_LETTER, SORT_KEYS)
+        shown = sort_items(shown, order, BY_LETTER, SORT_KEYS)
     if "steps" in parsed:
         shown = list(_steps(agent, parsed, shown))
     if "array" in parsed:
@@ -79,7 +82,7 @@ def _show(parsed: Parsed) -> int:
     if as_json:
         from node.slurm.documents import jobs_document
 
-        print(jobs_document(shown, lacking(missing) if missing else ""))
+        print(jobs_document(shown, missing_jobs_warning(missing) if missing else ""))
         return 0
     print_date(parsed)
     for text in table(fields, shown, header="noheader" not in parsed):
@@ -94,31 +97,31 @@ def _job(word: str) -> tuple[int, Any]:
         raise OptionError(f"error: Invalid job id: {word}") from None
 
 
-def _steps(agent: Agent, parsed: Parsed, shown: Iterable[Line]) -> Iterator[Line]:
+def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
     """The steps that run, all or those that are named by their ids, or their jobs'."""
     from node.slurm.accounting import running_steps
-    from node.slurm.commands.sacct import steps_asked
+    from node.slurm.commands.sacct import step_fetcher
 
-    named, steps_of = parsed.each("steps"), steps_asked(agent)
+    named, steps_of = parsed.each("steps"), step_fetcher(agent)
     for line in shown:
         for each in running_steps(line, steps_of):
             if not named or each.id in named or line.id in named:
                 yield each
 
 
-def _words(parsed: Parsed, name: str) -> list[str]:
+def _words(parsed: ParsedOptions, name: str) -> list[str]:
     """What an option says; commas in brackets part nothing."""
     text = ",".join(parsed.lists.get(name, ()))
     words, depth, start = [], 0, 0
-    for place, letter in enumerate(f"{text},"):
+    for position, letter in enumerate(f"{text},"):
         depth += (letter == "[") - (letter == "]")
         if letter == "," and depth <= 0:
-            words.append(text[start:place].strip())
-            start = place + 1
+            words.append(text[start:position].strip())
+            start = position + 1
     return [word for word in words if word]
 
 
-def states(parsed: Parsed) -> frozenset[str]:
+def states(parsed: ParsedOptions) -> frozenset[str]:
     words = parsed.each("states") + parsed.each("state")
     try:
         return read_states(words) or frozenset(UNFINISHED)
@@ -127,40 +130,40 @@ def states(parsed: Parsed) -> frozenset[str]:
         raise OptionError(f"error: Invalid job state specified: {error}\nerror: {known}") from None
 
 
-def _query(parsed: Parsed, wanted: list[tuple[int, Any]]) -> dict[str, object]:
+def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, object]:
     """What to ask for: of ended jobs only those of the last minutes, as slurmctld remembers them."""
     unfinished = states(parsed) <= frozenset(UNFINISHED)
     query: dict[str, object] = {"tasks": "live" if unfinished else "all"}
     if unfinished:
         query["state"] = "pending,running"
     elif not wanted:
-        query["active_since"] = int(time.time() - KEPT_S)
+        query["active_since"] = int(time.time() - MIN_JOB_AGE_S)
     if wanted:
         query["ids"] = ",".join(str(job) for job, _ in wanted)
     return query
 
 
-def _known(agent: Agent, wanted: list[tuple[int, Any]]) -> bool:
+def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
     """Whether any of the jobs was there a short while ago; as there, several ids are never an error."""
     if len(wanted) > 1:
         return True
     return bool(agent.jobs(ids=wanted[0][0], tasks="live"))
 
 
-def _chosen(parsed: Parsed, wanted: Sequence[Named], shown: Iterable[Line]) -> Iterator[Line]:
+def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: Iterable[JobRow]) -> Iterator[JobRow]:
     given = filters(parsed)
     if "me" in parsed:
-        given["user uid"] = [own_name()]
+        given["user uid"] = [current_user()]
     in_states = {"PENDING"} & states(parsed) if "start" in parsed else states(parsed)
-    not_of = own_name() if "notme" in parsed else None
+    excluded_owner = current_user() if "notme" in parsed else None
     return (
         line
         for line in shown
-        if line.state in in_states and line.job["owner"] != not_of and is_kept(line, given, wanted)
+        if line.state in in_states and line.job["owner"] != excluded_owner and is_selected(line, given, wanted)
     )
 
 
-def _order(line: Line) -> tuple[object, ...]:
+def _order(line: JobRow) -> tuple[object, ...]:
     """By partition, state, and priority, the highest first."""
     return (
         line.partition,
@@ -171,14 +174,14 @@ def _order(line: Line) -> tuple[object, ...]:
     )
 
 
-def _elements(line: Line) -> Iterable[Line]:
+def _elements(line: JobRow) -> Iterable[JobRow]:
     """One line for each element that waits (`-r`)."""
     if not line.waiting:
         return (line,)
-    return (line.but(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))
+    return (line.replace(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))
 
 
-def _fields(parsed: Parsed) -> Any:
+def _fields(parsed: ParsedOptions) -> Any:
     if "Format" in parsed:
         return by_names(parsed.get("Format"), BY_NAME)
     if "format" in parsed:

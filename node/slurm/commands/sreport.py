@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from node.base.notation.timestamps import read_moment
-from node.slurm.columns import Column, by_widths, plain, record_table
-from node.slurm.commands.agent_client import Agent
-from node.slurm.job_columns import moment
+from node.base.notation.timestamps import parse_timestamp
+from node.slurm.columns import Column, by_widths, normalize_name, record_table
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.job_columns import format_timestamp
 from node.slurm.option_parser import OptionError, table_of
 
 OPTIONS = table_of(
@@ -22,7 +22,7 @@ UNITS = {"seconds": 1, "minutes": 60, "hours": 3600}
 TOP = 10
 
 
-class Used(NamedTuple):
+class UsageRow(NamedTuple):
     """What an account had, or a user of it; of the account itself `user` is ""."""
 
     account: str
@@ -35,19 +35,19 @@ class Report(NamedTuple):
 
     title: str
     columns: str
-    rows: Callable[[Counter[tuple[str, str]]], Iterable[Used]]
+    rows: Callable[[Counter[tuple[str, str]]], Iterable[UsageRow]]
 
 
-def _by_account(used: Counter[tuple[str, str]]) -> Iterator[Used]:
+def _by_account(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
     for account in sorted({account for account, _ in used}):
         of_users = {user: count for (each, user), count in used.items() if each == account}
-        yield Used(account, "", sum(of_users.values()))
-        yield from (Used(account, user, count) for user, count in sorted(of_users.items()))
+        yield UsageRow(account, "", sum(of_users.values()))
+        yield from (UsageRow(account, user, count) for user, count in sorted(of_users.items()))
 
 
-def _by_user(used: Counter[tuple[str, str]]) -> Iterator[Used]:
+def _by_user(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
     """Who had most comes first."""
-    return (Used(account, user, count) for (account, user), count in used.most_common())
+    return (UsageRow(account, user, count) for (account, user), count in used.most_common())
 
 
 REPORTS = {
@@ -69,21 +69,23 @@ MORE_HELP = (
 def main(arguments: Sequence[str]) -> int:
     """Print a report: of yesterday, unless told of when."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    given = {plain(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals}
+    given = {
+        normalize_name(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals
+    }
     report = _report([word.lower() for word in parsed.words if "=" not in word])
     now_s = time.time()
-    today = read_moment("today", "end", now_s, past=True)
+    today = parse_timestamp("today", "end", now_s, past=True)
     start_s, end_s = (
-        read_moment(given[name], name, now_s, past=True) if name in given else usual
-        for name, usual in (("start", today - DAY_S), ("end", today))
+        parse_timestamp(given[name], name, now_s, past=True) if name in given else default
+        for name, default in (("start", today - DAY_S), ("end", today))
     )
     unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
     if not unit:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
-    rows = report.rows(_used(Agent().get("/v1/usage", first=_day(start_s), last=_day(end_s - 1)), given))
+    rows = report.rows(_used(AgentClient().get("/v1/usage", first=_day(start_s), last=_day(end_s - 1)), given))
     if "noheader" not in parsed:
         line = "-" * 80
-        span = f"{moment(start_s)} - {moment(end_s - 1)} ({end_s - start_s:.0f} secs)"
+        span = f"{format_timestamp(start_s)} - {format_timestamp(end_s - 1)} ({end_s - start_s:.0f} secs)"
         print(f"{line}\n{report.title} {span}\nUsage reported in CPU {unit.capitalize()}\n{line}")
     columns = _columns(UNITS[unit])
     for text in record_table(by_widths(given.get("format") or report.columns, columns), rows, parsed):
@@ -112,8 +114,8 @@ def _used(usage: Iterable[Mapping[str, Any]], given: Mapping[str, str]) -> Count
     return Counter({pair: core_ms // 1000 for pair, core_ms in used.items()})
 
 
-def _columns(unit_s: int) -> dict[str, tuple[Column[Used], int]]:
-    table: tuple[tuple[str, int, Callable[[Used], str]], ...] = (
+def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
+    table: tuple[tuple[str, int, Callable[[UsageRow], str]], ...] = (
         ("Cluster", 9, lambda _: "fofoca"),
         ("Account", 15, lambda row: row.account or "root"),
         ("Login", 9, lambda row: row.user),
@@ -122,4 +124,4 @@ def _columns(unit_s: int) -> dict[str, tuple[Column[Used], int]]:
         ("Energy", 8, lambda _: "0"),
         ("TRES Name", 14, lambda _: "cpu"),
     )
-    return {plain(name).replace(" ", ""): (Column(name, value), width) for name, width, value in table}
+    return {normalize_name(name).replace(" ", ""): (Column(name, value), width) for name, width, value in table}

@@ -12,13 +12,13 @@ from collections.abc import Mapping, Sequence
 from node.base.client.api_client import Agents, parse_address
 from node.base.notation.task_ranges import parse_job
 from node.slurm.commands.components import run_on_components
-from node.slurm.commands.step import run_step, tell
-from node.slurm.host_files import with_hosts_of_files
-from node.slurm.option_parser import OptionError, Parsed
-from node.slurm.programs import beside
+from node.slurm.commands.step import print_messages, run_step
+from node.slurm.host_files import expand_host_files
+from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.programs import command as programs
+from node.slurm.programs import with_prolog_and_epilog
 from node.slurm.sbatch_options import SRUN, from_environment
-from node.slurm.steps import PROGRAM, Allocation, described, passed_over, step_request
+from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str]) -> int:
         for name, value in from_environment(prefix, SRUN, os.environ).items():
             if name not in parsed:
                 parsed.put(name, value)
-    parsed.values = with_hosts_of_files(parsed.values)
+    parsed.values = expand_host_files(parsed.values)
     if parsed.get("mpi") == "list":
         print("MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix", file=sys.stderr)
         return 0
@@ -44,12 +44,12 @@ def main(arguments: Sequence[str]) -> int:
         )
     if not job:
         return _in_new_job(parsed)
-    told = passed_over(parsed, SRUN)
+    warnings = ignored_option_warnings(parsed, SRUN)
     if "verbose" in parsed:
-        tell([*told, *described(parsed)])
-    agents, own = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
-    if own and "SLURM_JOB_NODELIST" in os.environ:
-        allocation = Allocation.read(os.environ)
+        print_messages([*warnings, *describe_options(parsed)])
+    agents, is_current_job = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
+    if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
+        allocation = SlurmAllocation.read(os.environ)
     else:
         from node.slurm.commands.allocation import read_allocation
 
@@ -63,15 +63,15 @@ def main(arguments: Sequence[str]) -> int:
 
 def _agents() -> Agents:
     """Inside of a job its node's is known, and what finds others would take longer than a step."""
-    own = os.environ.get("FOFOCA_API", "")
-    if "FOFOCA_JOB_ID" in os.environ and own.startswith("unix:"):
-        return Agents([parse_address(own)], None)
+    api_address = os.environ.get("FOFOCA_API", "")
+    if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
+        return Agents([parse_address(api_address)], None)
     from node.cli import connect
 
     return connect.agents()
 
 
-def _run(agents: Agents, allocation: Allocation, parsed: Parsed) -> int:
+def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> int:
     environment = _environment(parsed, allocation)
     if "pty" in parsed:
         from node.slurm.commands.terminal import pty_step
@@ -79,18 +79,18 @@ def _run(agents: Agents, allocation: Allocation, parsed: Parsed) -> int:
         return pty_step(agents, allocation, parsed, environment)
     words = list(parsed.words)
     if "multi-prog" in parsed:
-        parsed.words = several_programs(words)
+        parsed.words = multi_prog_command(words)
     if "task-prolog" in parsed or "task-epilog" in parsed:
         parsed.values.setdefault("job-name", os.path.basename(words[0]))
-    parsed.words = beside(parsed.words, parsed.get("task-prolog"), parsed.get("task-epilog"))
-    _beside(parsed, "prolog", words)
+    parsed.words = with_prolog_and_epilog(parsed.words, parsed.get("task-prolog"), parsed.get("task-epilog"))
+    _run_hook(parsed, "prolog", words)
     try:
         return run_step(agents, allocation, parsed, environment)
     finally:
-        _beside(parsed, "epilog", words)
+        _run_hook(parsed, "epilog", words)
 
 
-def _beside(parsed: Parsed, option: str, words: Sequence[str]) -> None:
+def _run_hook(parsed: ParsedOptions, option: str, words: Sequence[str]) -> None:
     """Run what is to run here before or after a step; it is told the step's command."""
     program = parsed.get(option, "none")
     if program.lower() == "none":
@@ -103,17 +103,17 @@ def _beside(parsed: Parsed, option: str, words: Sequence[str]) -> None:
         raise OptionError(f"error: --{option}={program}: {error.strerror}") from None
 
 
-def several_programs(words: Sequence[str]) -> list[str]:
+def multi_prog_command(words: Sequence[str]) -> list[str]:
     """Return what runs each task's own program, as a file says (`--multi-prog`)."""
     try:
         with open(words[0], encoding="utf-8", errors="surrogateescape") as file:
             return programs(file.read(), words[1:])
     except OSError as error:
-        why = "" if isinstance(error, FileNotFoundError) else f"error: {words[0]}: {error.strerror}\n"
-        raise OptionError(f"{why}error: Could not open multi_prog config file {words[0]}") from None
+        detail = "" if isinstance(error, FileNotFoundError) else f"error: {words[0]}: {error.strerror}\n"
+        raise OptionError(f"{detail}error: Could not open multi_prog config file {words[0]}") from None
 
 
-def _environment(parsed: Parsed, allocation: Allocation) -> Mapping[str, str]:
+def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[str, str]:
     """What tasks get: the job's own words, and ours as --export says."""
     passed = {name: value for name, value in os.environ.items() if name != "_" and not name.startswith("FOFOCA_")}
     programs = os.path.dirname(PROGRAM)
@@ -123,26 +123,31 @@ def _environment(parsed: Parsed, allocation: Allocation) -> Mapping[str, str]:
     if export != "ALL":
         from node.slurm.request import environment as chosen_environment
 
-        kept = {name: value for name, value in passed.items() if name.startswith(("SLURM_", "PATH"))}
-        passed = {**kept, **chosen_environment(export, passed)}
+        retained = {name: value for name, value in passed.items() if name.startswith(("SLURM_", "PATH"))}
+        passed = {**retained, **chosen_environment(export, passed)}
     return {**passed, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
 
 
-def _in_new_job(parsed: Parsed) -> int:
-    from node.slurm.commands.allocation import NewAllocation, at_once, told_start, wanted
+def _in_new_job(parsed: ParsedOptions) -> int:
+    from node.slurm.commands.allocation import (
+        NewAllocation,
+        allocation_request,
+        immediate_timeout_s,
+        print_expected_start,
+    )
 
-    nodes = wanted("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
+    nodes = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
     if "multi-prog" in parsed:
-        several_programs(parsed.words)  # what is wrong with it is told before nodes are waited for
+        multi_prog_command(parsed.words)  # what is wrong with it is told before nodes are waited for
     agents = _agents()
     if "test-only" in parsed:
-        return told_start(agents, nodes)
+        return print_expected_start(agents, nodes)
     if "verbose" in parsed:
-        tell(described(parsed))
-    made = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=at_once(parsed))
+        print_messages(describe_options(parsed))
+    placeholder = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
     code = 1
     try:
-        code = _run(agents, made.allocation, parsed)
+        code = _run(agents, placeholder.allocation, parsed)
     finally:
-        made.end(code)
+        placeholder.release(code)
     return code

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from node.base.terminal.streams import verbatim
 from node.slurm.associations import associations
-from node.slurm.columns import Column, by_widths, plain, record_table
-from node.slurm.commands.agent_client import Agent, own_name
-from node.slurm.option_parser import Option, Parsed, Value, table_of
+from node.slurm.columns import Column, by_widths, normalize_name, record_table
+from node.slurm.commands.agent_client import AgentClient, current_user
+from node.slurm.option_parser import Option, ParsedOptions, Value, table_of
 
 OPTIONS = table_of(
     values="accounts/A clusters/M format/o users/u delimiter",
@@ -57,15 +57,15 @@ _TABLE: tuple[tuple[str, int, Callable[[Share], str]], ...] = (
     ("Cluster", 10, lambda _: "fofoca"),
     ("Partition", 12, lambda _: ""),
 )
-COLUMNS = {plain(name): (Column(name, value), width) for name, width, value in _TABLE}
+COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, value in _TABLE}
 
 
 def main(arguments: Sequence[str]) -> int:
     """Print accounts and their users: shares as they are set, use of the last 30 days."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    agent, usual = Agent(), LONG if "long" in parsed else DEFAULT
-    shares = [row for row in _rows(agent.get("/v1/settings"), agent.get("/v1/usage")) if _keeps(parsed, row)]
-    for text in record_table(by_widths(parsed.get("format") or usual, COLUMNS), shares, parsed):
+    agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
+    shares = [row for row in _rows(agent.get("/v1/settings"), agent.get("/v1/usage")) if _passes_filters(parsed, row)]
+    for text in record_table(by_widths(parsed.get("format") or default_format, COLUMNS), shares, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
 
@@ -81,10 +81,10 @@ def _rows(settings: Sequence[Mapping[str, Any]], usage: Sequence[Mapping[str, An
     accounts = sorted({account for account, _ in pairs})
     all_shares = sum(shares.get(("account", account), 1) for account in accounts if account)
     for account in accounts:
-        own = sum(count for (each, _), count in used.items() if each == account) if account else whole
+        account_used_s = sum(count for (each, _), count in used.items() if each == account) if account else whole
         part = shares.get(("account", account), 1)
         norm = part / all_shares if account else 1.0
-        yield Share(account, "", part, norm, own, own / (whole or 1))
+        yield Share(account, "", part, norm, account_used_s, account_used_s / (whole or 1))
         users = sorted(user for each, user in pairs if each == account and user)
         of_users = sum(shares.get(("user", user), 1) for user in users)
         for user in users:
@@ -92,10 +92,10 @@ def _rows(settings: Sequence[Mapping[str, Any]], usage: Sequence[Mapping[str, An
             yield Share(account, user, part, norm * part / of_users, count, count / (whole or 1))
 
 
-def _keeps(parsed: Parsed, row: Share) -> bool:
+def _passes_filters(parsed: ParsedOptions, row: Share) -> bool:
     users, accounts = parsed.each("users"), parsed.each("accounts")
     if "Users" in parsed:  # their accounts alone; who has none has no line
-        return bool(row.account) and row.user in (users or [own_name()])
+        return bool(row.account) and row.user in (users or [current_user()])
     if not users and "all" not in parsed and not accounts:
-        users = [own_name()]
+        users = [current_user()]
     return (not accounts or row.account in accounts) and (not row.user or not users or row.user in users)

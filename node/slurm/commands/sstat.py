@@ -9,9 +9,9 @@ from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
 from node.slurm.accounting import fields, records
 from node.slurm.columns import record_table
-from node.slurm.commands.agent_client import Agent
-from node.slurm.commands.sacct import print_fields, steps_asked
-from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.commands.sacct import print_fields, step_fetcher
+from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.option_parser import OptionError, table_of
 
 OPTIONS = table_of(
@@ -31,18 +31,18 @@ def main(arguments: Sequence[str]) -> int:
     if not wanted:
         raise OptionError("error: No job/step specified: use -j")
     columns = fields(parsed.get("format") or parsed.get("fields") or DEFAULT)
-    agent = Agent()
+    agent = AgentClient()
     jobs = agent.jobs(ids=",".join(str(job) for job, _ in wanted), state="running", tasks="live")
     if not jobs:
         print(f"sstat: error: No steps running for job {wanted[0][0]}", file=sys.stderr)
         return 0
-    wanted = by_jobs(jobs, wanted)
+    wanted = resolve_element_ids(jobs, wanted)
     steps = (
         record
-        for record in records(jobs, steps_asked(agent))
+        for record in records(jobs, step_fetcher(agent))
         if record.step
         and (record.step in named if named else "allsteps" in parsed or record.step != "batch")
-        and any(is_meant(record.line, job, ranges) for job, ranges in wanted)
+        and any(matches_selector(record.line, job, ranges) for job, ranges in wanted)
     )
     for text in record_table(columns, steps, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character

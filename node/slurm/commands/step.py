@@ -19,18 +19,18 @@ from typing import Protocol
 from node.base.client.api_client import Agents
 from node.base.errors import ClientError, NodeError
 from node.cli.exec_session import ExecSession
-from node.cli.umask import own_umask
-from node.slurm.commands.mpi import kind_of, launched, launcher
-from node.slurm.commands.output_files import emptied
-from node.slurm.option_parser import Parsed
-from node.slurm.step_gpus import each_sees, step_gpus
+from node.cli.umask import current_umask
+from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
+from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.option_parser import ParsedOptions
+from node.slurm.step_gpus import step_gpus, with_visible_gpus
 from node.slurm.steps import (
     PROGRAM,
-    Allocation,
+    SlurmAllocation,
     StepRequest,
+    describe_launch,
+    encode_launch_spec,
     kills_on_bad_exit,
-    launching,
-    orders,
     step_request,
     step_variables,
 )
@@ -39,43 +39,45 @@ STEPS_FILE = "/run/job/steps"
 """There for who is inside a job (node/containers/runtime/srun.c)."""
 PIECE_BYTES = 64 << 10
 PIECES_AHEAD = 4
-ENTERED_AT_ONCE = 32
-AWAY_S = 600
+CONCURRENT_SESSIONS_MAX = 32
+SESSION_IDLE_S = 600
 """A step outlives agents that are away for less."""
 WHOLE_NODE_CPUS = 1 << 20
 """More than any node has: such a step waits for all of it."""
-KEPT_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
+PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
 """What `--preserve-env` leaves as it was."""
-OWN_MPI = ("none", "openmpi", "")
+NO_LAUNCHER_TYPES = ("none", "openmpi", "")
 """Kinds of `--mpi` that want nothing of us."""
 ABORT_S = 1.0
 """Two Ctrl-C within this time end a step at once."""
-PASSED_ON = {
+FORWARDED_SIGNALS = {
     signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT", signal.SIGUSR1: "USR1",
     signal.SIGUSR2: "USR2",
 }  # fmt: skip
 
 
-class Inside:
+class JobContainers:
     """Ways into the containers of a job, one on each of its nodes."""
 
-    def __init__(self, agents: Agents, allocation: Allocation) -> None:
+    def __init__(self, agents: Agents, allocation: SlurmAllocation) -> None:
         self._agents = agents
         self._job = int(allocation.job)
         variables = allocation.variables
         self._first = int(variables.get("SLURM_ARRAY_TASK_ID", 0))
         self._per_node = int(variables.get("FOFOCA_TASKS_PER_NODE", 1))
-        here = os.environ.get("FOFOCA_JOB_ID") == allocation.job and os.path.exists(STEPS_FILE)
-        self.own = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if here else None
+        is_inside_job = os.environ.get("FOFOCA_JOB_ID") == allocation.job and os.path.exists(STEPS_FILE)
+        self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
         """The place of the node that this runs on, if it is inside the job."""
 
-    def session(self, place: int, words: Sequence[str], **more: object) -> ExecSession:
+    def session(self, node_index: int, words: Sequence[str], **more: object) -> ExecSession:
         """Run something on the node at that place of the job's."""
-        task = self._first + place * self._per_node
-        return ExecSession(self._agents, self._job, {"argv": list(words), "task": task, "idle_s": AWAY_S, **more})
+        task = self._first + node_index * self._per_node
+        return ExecSession(
+            self._agents, self._job, {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+        )
 
 
-class Part(Protocol):
+class StepPart(Protocol):
     """The tasks of a step on one node."""
 
     def feed(self, read: Callable[[int], bytes]) -> object: ...
@@ -138,24 +140,31 @@ def write_all(descriptor: int, data: bytes) -> None:
         data = data[os.write(descriptor, data) :]
 
 
-class Claim:
+class StepClaim:
     """A step's place among the job's others: it waits until cores are free, and gives them back."""
 
     def __init__(
-        self, inside: Inside, request: StepRequest, name: str, *, overlaps: bool, whole: bool = False, gpus: int = 0
+        self,
+        containers: JobContainers,
+        request: StepRequest,
+        name: str,
+        *,
+        overlaps: bool,
+        whole: bool = False,
+        gpus: int = 0,
     ) -> None:
         """`gpus`: so many of each node's for itself, which `gpu_mask` then has."""
         cpus = WHOLE_NODE_CPUS if whole else request.cpus_per_task * max(request.tasks_per_node)
-        facts = (int(overlaps), request.node_count, request.tasks, cpus, gpus, name, *request.nodes)
-        words = [PROGRAM, "--claim", *map(str, facts)]
-        if inside.own is not None:
+        claim_arguments = (int(overlaps), request.node_count, request.tasks, cpus, gpus, name, *request.nodes)
+        words = [PROGRAM, "--claim", *map(str, claim_arguments)]
+        if containers.local_index is not None:
             self._process: subprocess.Popen[bytes] | None = subprocess.Popen(
                 words, stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )
             assert self._process.stdout is not None
             line = self._process.stdout.readline()
         else:
-            self._process, self._session = None, inside.session(0, words)
+            self._process, self._session = None, containers.session(0, words)
             output, line = self._session.output(), b""
             while not line.endswith(b"\n"):
                 out, err, code = next(output)
@@ -168,100 +177,110 @@ class Claim:
             raise NodeError("Cannot register a step in this job. Check that the job is still running.")
         self.step, self.gpu_mask, *self.nodes = map(int, line.split())
 
-    def end(self, code: int) -> None:
+    def release(self, code: int) -> None:
         """Say how it ended."""
-        told = b"%d 0 0\n" % code
+        result_line = b"%d 0 0\n" % code
         if self._process is not None:
-            self._process.communicate(told)
+            self._process.communicate(result_line)
             return
-        ended = threading.Event()
+        sent = threading.Event()
 
         def read(_: int) -> bytes:
-            if ended.is_set():
+            if sent.is_set():
                 return b""
-            ended.set()
-            return told
+            sent.set()
+            return result_line
 
         with suppress(ClientError):
             self._session.feed(read).join()
 
 
-def tell(lines: Iterable[str]) -> None:
+def print_messages(lines: Iterable[str]) -> None:
     """Say something of the step itself."""
     print("".join(f"srun: {line}\n" for line in lines), end="", file=sys.stderr, flush=True)
 
 
-def run_step(agents: Agents, allocation: Allocation, parsed: Parsed, environment: Mapping[str, str]) -> int:
+def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
     """Run a step; return its highest exit code."""
-    inside, request = Inside(agents, allocation), step_request(parsed, allocation)
+    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
     kind = parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE", "")
     if not kind and request.tasks > 1:
-        kind = kind_of(parsed.words[0])
-    if kind in OWN_MPI:
+        kind = detect_mpi(parsed.words[0])
+    if kind in NO_LAUNCHER_TYPES:
         kind = ""
     elif kind:
         launcher(kind)
-        if inside.own is not None and "chdir" not in parsed and not shutil.which(parsed.words[0]):
+        if containers.local_index is not None and "chdir" not in parsed and not shutil.which(parsed.words[0]):
             kind = ""  # each task says that it is not there; a launcher would end the others after the first
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     gpus = step_gpus(parsed.values, allocation.variables, request.node_count, request.tasks)
-    claim = Claim(inside, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
+    claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
     code = 1
     try:
-        names = [allocation.nodes[place] for place in claim.nodes]
+        names = [allocation.nodes[node_index] for node_index in claim.nodes]
         variables = step_variables(parsed, request, claim.step, names, os.environ.get("SLURM_JOB_NAME", name))
         if gpus.wanted is not None:
             variables["SLURM_GPUS_ON_NODE"] = str(gpus.wanted)
         if "preserve-env" in parsed:
-            variables = {name: value for name, value in variables.items() if name not in KEPT_VARIABLES}
+            variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
         nodes = claim.nodes
         if "verbose" in parsed:
-            tell(launching(allocation, request, claim.step, nodes))
-        parsed.words = each_sees(parsed.words, gpus, claim.gpu_mask, max(request.tasks_per_node))
+            print_messages(describe_launch(allocation, request, claim.step, nodes))
+        parsed.words = with_visible_gpus(parsed.words, gpus, claim.gpu_mask, max(request.tasks_per_node))
         if kind or len(nodes) > 1:
-            emptied(parsed, request, claim.step, names, {**allocation.variables, **variables}, os.getcwd())
+            truncate_output_files(
+                parsed, request, claim.step, names, {**allocation.variables, **variables}, os.getcwd()
+            )
         if kind:
-            parsed, variables = launched(kind, parsed, request, nodes, variables)
+            parsed, variables = wrap_in_launcher(kind, parsed, request, nodes, variables)
             request, nodes = StepRequest(tasks=1, node_count=1), nodes[:1]
         environment = {**environment, **variables}
-        parts = _parts(inside, nodes)
-        told = partial(
-            orders, parsed, request, claim.step, environment=environment, folder=os.getcwd(), umask=own_umask()
+        parts = _parts(containers, nodes)
+        launch_spec_for = partial(
+            encode_launch_spec,
+            parsed,
+            request,
+            claim.step,
+            environment=environment,
+            directory=os.getcwd(),
+            umask=current_umask(),
         )
-        _feed(parts, [told(place) for place in range(len(parts))])
-        code = _attend(parts, ends_all=kills_on_bad_exit(parsed), at_once="quit-on-interrupt" in parsed)
+        _feed(parts, [launch_spec_for(node_index) for node_index in range(len(parts))])
+        code = _wait_for_parts(
+            parts, kill_on_failure=kills_on_bad_exit(parsed), quit_on_interrupt="quit-on-interrupt" in parsed
+        )
     finally:
-        claim.end(code)
+        claim.release(code)
     return code
 
 
-def _parts(inside: Inside, nodes: Sequence[int]) -> list[Part]:
+def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
     """Enter all nodes, many at once: each takes a moment."""
     words = [PROGRAM, "--part"]
-    others = [node for node in nodes if node != inside.own]
-    entered_parts: dict[int, Part] = {}
+    others = [node for node in nodes if node != containers.local_index]
+    remote_parts: dict[int, StepPart] = {}
     try:
         if len(others) > 1:
             from concurrent.futures import ThreadPoolExecutor
 
-            with ThreadPoolExecutor(ENTERED_AT_ONCE) as threads:
-                for node, entered in [(node, threads.submit(inside.session, node, words)) for node in others]:
-                    entered_parts[node] = RemotePart(entered.result())
+            with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
+                for node, future in [(node, threads.submit(containers.session, node, words)) for node in others]:
+                    remote_parts[node] = RemotePart(future.result())
         elif others:
-            entered_parts[others[0]] = RemotePart(inside.session(others[0], words))
+            remote_parts[others[0]] = RemotePart(containers.session(others[0], words))
     except BaseException:
-        for part in entered_parts.values():
+        for part in remote_parts.values():
             part.end()
         raise
     # One here ends with the thread that began it.
-    return [entered_parts[node] if node in entered_parts else LocalPart(words) for node in nodes]
+    return [remote_parts[node] if node in remote_parts else LocalPart(words) for node in nodes]
 
 
-def _feed(parts: Sequence[Part], begin: Sequence[bytes]) -> None:
+def _feed(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
     """Each gets its orders, and then all that we read."""
     queues: list[queue.Queue[bytes]] = [queue.Queue(PIECES_AHEAD) for _ in parts]
-    for part, waiting, first in zip(parts, queues, begin, strict=True):
+    for part, waiting, first in zip(parts, queues, launch_specs, strict=True):
         waiting.put(first)
         part.feed(lambda _, waiting=waiting: waiting.get())  # type: ignore[misc]
 
@@ -278,23 +297,23 @@ def _feed(parts: Sequence[Part], begin: Sequence[bytes]) -> None:
     threading.Thread(target=read, daemon=True).start()
 
 
-def _attend(parts: Sequence[Part], *, ends_all: bool, at_once: bool) -> int:
+def _wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_interrupt: bool) -> int:
     codes: list[int] = []
 
-    def wait(part: Part) -> None:
+    def wait(part: StepPart) -> None:
         code = 1
         try:
             code = part.wait()
         except (ClientError, OSError) as error:
             print(f"srun: error: {error}", file=sys.stderr)
         codes.append(code if code >= 0 else 128 - code)
-        if codes[-1] and ends_all:
+        if codes[-1] and kill_on_failure:
             for other in parts:
                 if other is not part:
                     other.signal("TERM")
 
     threads = [threading.Thread(target=wait, args=(part,), daemon=True) for part in parts]
-    with _signals(parts, at_once=at_once):
+    with _signals(parts, quit_on_interrupt=quit_on_interrupt):
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -303,20 +322,20 @@ def _attend(parts: Sequence[Part], *, ends_all: bool, at_once: bool) -> int:
 
 
 @contextmanager
-def _signals(parts: Sequence[Part], *, at_once: bool) -> Iterator[None]:
+def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[None]:
     """Ours are the tasks'; `at_once`: the first Ctrl-C ends them."""
     last_s = -ABORT_S
 
-    def pass_on(number: int, _frame: FrameType | None) -> None:
+    def forward_signal(number: int, _frame: FrameType | None) -> None:
         nonlocal last_s
-        again, last_s = at_once or time.monotonic() - last_s < ABORT_S, time.monotonic()
+        should_abort, last_s = quit_on_interrupt or time.monotonic() - last_s < ABORT_S, time.monotonic()
         for part in parts:
-            if number == signal.SIGINT and again:
+            if number == signal.SIGINT and should_abort:
                 part.end()
             else:
-                part.signal(PASSED_ON[signal.Signals(number)])
+                part.signal(FORWARDED_SIGNALS[signal.Signals(number)])
 
-    handlers = {number: signal.signal(number, pass_on) for number in PASSED_ON}
+    handlers = {number: signal.signal(number, forward_signal) for number in FORWARDED_SIGNALS}
     try:
         yield
     finally:

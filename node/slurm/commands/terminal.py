@@ -12,45 +12,50 @@ from contextlib import contextmanager
 
 from node.base.client.api_client import Agents
 from node.cli.commands.exec import attach
-from node.slurm.commands.step import Claim, Inside
-from node.slurm.option_parser import Parsed
-from node.slurm.steps import Allocation, StepRequest, step_request
+from node.slurm.commands.step import JobContainers, StepClaim
+from node.slurm.option_parser import ParsedOptions
+from node.slurm.steps import SlurmAllocation, StepRequest, step_request
 
-THERE = 'cd "$1"; export TERM="$2"; shift 2; exec "$@"'
+REMOTE_WRAPPER = 'cd "$1"; export TERM="$2"; shift 2; exec "$@"'
 
 
 def on_terminal(
-    agents: Agents, allocation: Allocation, words: Sequence[str], folder: str, environment: Mapping[str, str]
+    agents: Agents, allocation: SlurmAllocation, words: Sequence[str], directory: str, environment: Mapping[str, str]
 ) -> int:
     """Run it on the job's first node; return its exit code."""
-    return _run(Inside(agents, allocation), 0, words, folder, environment)
+    return _run(JobContainers(agents, allocation), 0, words, directory, environment)
 
 
-def pty_step(agents: Agents, allocation: Allocation, parsed: Parsed, environment: Mapping[str, str]) -> int:
+def pty_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
     """The same as a step (`srun --pty`): one task, on the first node that the options leave. Others need not wait."""
-    inside, asked = Inside(agents, allocation), step_request(parsed, allocation)
-    one = StepRequest(tasks=1, node_count=1, nodes=asked.nodes[:1] or (0,))
-    claim, code = Claim(inside, one, parsed.get("job-name") or os.path.basename(parsed.words[0]), overlaps=True), 1
+    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
+    single_task = StepRequest(tasks=1, node_count=1, nodes=request.nodes[:1] or (0,))
+    claim, code = (
+        StepClaim(containers, single_task, parsed.get("job-name") or os.path.basename(parsed.words[0]), overlaps=True),
+        1,
+    )
     try:
-        code = _run(inside, one.nodes[0], parsed.words, parsed.get("chdir", os.getcwd()), environment)
+        code = _run(containers, single_task.nodes[0], parsed.words, parsed.get("chdir", os.getcwd()), environment)
     finally:
-        claim.end(code)
+        claim.release(code)
     return code
 
 
-def _run(inside: Inside, place: int, words: Sequence[str], folder: str, environment: Mapping[str, str]) -> int:
-    if inside.own == place:  # the terminal is there already
-        with ctrl_c_for_others():
-            code = subprocess.call(words, env=environment, cwd=folder)
+def _run(
+    containers: JobContainers, node_index: int, words: Sequence[str], directory: str, environment: Mapping[str, str]
+) -> int:
+    if containers.local_index == node_index:  # the terminal is there already
+        with ignore_ctrl_c():
+            code = subprocess.call(words, env=environment, cwd=directory)
         return code if code >= 0 else 128 - code
     size, tty = shutil.get_terminal_size(), sys.stdin.isatty()
-    asked = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
-    there = ["/bin/sh", "-c", THERE, "sh", folder, environment.get("TERM", "dumb")]
-    return attach(inside.session(place, [*there, *words], **asked), interactive=True, tty=tty)
+    tty_options = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
+    wrapper = ["/bin/sh", "-c", REMOTE_WRAPPER, "sh", directory, environment.get("TERM", "dumb")]
+    return attach(containers.session(node_index, [*wrapper, *words], **tty_options), interactive=True, tty=tty)
 
 
 @contextmanager
-def ctrl_c_for_others() -> Iterator[None]:
+def ignore_ctrl_c() -> Iterator[None]:
     """Ctrl-C is the command's, which gets it from the terminal as we do."""
     before = signal.signal(signal.SIGINT, lambda *_: None)
     try:

@@ -14,7 +14,7 @@ from scheduler.model.spec.part import Part, require
 
 VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
-OWN = "own"
+PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume below which users have their own, each a folder of its root."""
 MOUNTS_MAX = 16
 SECRETS_MAX = 32
@@ -25,13 +25,13 @@ SECRETS_TARGET = "/run/secrets"
 SCRATCH_BYTES_MIN = 8 << 20
 TMPFS_BYTES_MIN = 4096
 BYTES_MAX = 1 << 50
-FOLDER_LENGTH_MAX = 1024
+PATH_LENGTH_MAX = 1024
 USER_ID_MAX = 65_535
 
 _TARGET = re.compile(r"(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]{1,128}){1,16}")
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 _SECRET_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
-_KERNELS_OWN = ("/proc", "/sys", "/dev")
+_KERNEL_PATHS = ("/proc", "/sys", "/dev")
 
 Need = tuple[str, str]
 """A node's label, and what must be in its list."""
@@ -110,7 +110,7 @@ class Files(Part, frozen=True):
     volume_files: tuple[str, ...] = ()
 
     @property
-    def writes(self) -> bool:
+    def has_writable_volume(self) -> bool:
         """Whether a task writes to a volume: to what may be there before it, beside it and after it."""
         return any(not each.read_only for each in self.volumes)
 
@@ -121,9 +121,11 @@ class Files(Part, frozen=True):
         return any(inner.startswith(f"{outer}/") for inner in targets for outer in targets)
 
     @property
-    def own_volumes(self) -> list[str]:
+    def personal_volumes(self) -> list[str]:
         """Return the names of the owner's own volumes that a task uses."""
-        return [*dict.fromkeys(each.folder.partition("/")[0] for each in self.volumes if each.name == OWN)]
+        return [
+            *dict.fromkeys(each.folder.partition("/")[0] for each in self.volumes if each.name == PERSONAL_VOLUMES_ROOT)
+        ]
 
 
 def check(files: Files) -> None:
@@ -146,39 +148,39 @@ def check(files: Files) -> None:
             volume.name,
             "Use the name of a volume that an operator has defined.",
         )
-        _check_folder(volume.folder)
+        _check_subdirectory(volume.folder)
     with_paths = [volume.target for volume in files.volumes if volume.folder]
     for target in files.volume_files:
-        good = target in with_paths and len(files.volume_files) <= MOUNTS_MAX
+        valid = target in with_paths and len(files.volume_files) <= MOUNTS_MAX
         require(
-            good,
+            valid,
             "files.volume_files",
             target,
             "Use the target of a volume that includes the path of a file, such as data/app.db.",
         )
     for each in files.tmpfs:
-        good = TMPFS_BYTES_MIN <= each.size_bytes <= BYTES_MAX
-        require(good, "files.tmpfs.size_bytes", each.size_bytes, f"The size must be at least {TMPFS_BYTES_MIN} bytes.")
+        valid = TMPFS_BYTES_MIN <= each.size_bytes <= BYTES_MAX
+        require(valid, "files.tmpfs.size_bytes", each.size_bytes, f"The size must be at least {TMPFS_BYTES_MIN} bytes.")
     if files.scratch is not None:
-        good = SCRATCH_BYTES_MIN <= files.scratch.size_bytes <= BYTES_MAX
+        valid = SCRATCH_BYTES_MIN <= files.scratch.size_bytes <= BYTES_MAX
         require(
-            good,
+            valid,
             "files.scratch.size_bytes",
             files.scratch.size_bytes,
             f"The size must be at least {SCRATCH_BYTES_MIN >> 20}M.",
         )
-    good = files.root_bytes == 0 or SCRATCH_BYTES_MIN <= files.root_bytes <= BYTES_MAX
+    valid = files.root_bytes == 0 or SCRATCH_BYTES_MIN <= files.root_bytes <= BYTES_MAX
     require(
-        good,
+        valid,
         "files.root_bytes",
         files.root_bytes,
         f"Use at least {SCRATCH_BYTES_MIN >> 20}M, or 0 for the node's default.",
     )
-    good = files.shm_bytes == 0 or TMPFS_BYTES_MIN <= files.shm_bytes <= BYTES_MAX
+    valid = files.shm_bytes == 0 or TMPFS_BYTES_MIN <= files.shm_bytes <= BYTES_MAX
     expected = f"Use at least {TMPFS_BYTES_MIN} bytes, or 0 for half of the task's memory."
-    require(good, "files.shm_bytes", files.shm_bytes, expected)
-    good = 0 <= files.free_bytes <= BYTES_MAX
-    require(good, "files.free_bytes", files.free_bytes, f"Use a size from 0 to {BYTES_MAX >> 40}T.")
+    require(valid, "files.shm_bytes", files.shm_bytes, expected)
+    valid = 0 <= files.free_bytes <= BYTES_MAX
+    require(valid, "files.free_bytes", files.free_bytes, f"Use a size from 0 to {BYTES_MAX >> 40}T.")
     _check_secrets(files.secrets)
     _check_contents("files.secrets", files.secrets)
     _check_contents("files.configs", files.configs)
@@ -192,11 +194,11 @@ def needs(files: Files) -> Iterator[Need]:
         yield "files", "nested"
 
 
-def _check_folder(folder: str) -> None:
-    words = folder.split("/") if folder else []
-    plain = all(word not in ("", ".", "..") for word in words) and len(folder) <= FOLDER_LENGTH_MAX
+def _check_subdirectory(directory: str) -> None:
+    components = directory.split("/") if directory else []
+    plain = all(word not in ("", ".", "..") for word in components) and len(directory) <= PATH_LENGTH_MAX
     expected = "Use a path relative to the volume's root, without '..' or a leading '/'."
-    require(plain and "\0" not in folder and "\n" not in folder, "files.volumes.folder", folder, expected)
+    require(plain and "\0" not in directory and "\n" not in directory, "files.volumes.folder", directory, expected)
 
 
 def _check_secrets(secrets: tuple[Secret, ...]) -> None:
@@ -210,9 +212,9 @@ def _check_secrets(secrets: tuple[Secret, ...]) -> None:
             secret.name,
             "Use a file name of 1 to 63 letters, digits, '.', '_' or '-'.",
         )
-        good = secret.user_id is None or 0 <= secret.user_id <= USER_ID_MAX
+        valid = secret.user_id is None or 0 <= secret.user_id <= USER_ID_MAX
         require(
-            good,
+            valid,
             "files.secrets.user_id",
             secret.user_id,
             f"Use a user ID inside the container, from 0 to {USER_ID_MAX}.",
@@ -245,17 +247,17 @@ def _targets(files: Files) -> list[tuple[str, str]]:
 
 
 def _check_targets(files: Files) -> None:
-    holders = {each.target for each in files.volumes if each.name == OWN} - set(files.volume_files)
-    holders |= {each.target for each in files.tmpfs}
-    taken = list(_KERNELS_OWN)
+    nestable = {each.target for each in files.volumes if each.name == PERSONAL_VOLUMES_ROOT} - set(files.volume_files)
+    nestable |= {each.target for each in files.tmpfs}
+    taken = list(_KERNEL_PATHS)
     for field, target in _targets(files):
         expected = "Use an absolute path of letters, digits, '_', '.', '+' and '-', such as /data/in."
-        require(_TARGET.fullmatch(target) and len(target) <= FOLDER_LENGTH_MAX, field, target, expected)
+        require(_TARGET.fullmatch(target) and len(target) <= PATH_LENGTH_MAX, field, target, expected)
         for other in taken:
             outer, inner = sorted((target, other), key=len)
-            apart = not f"{inner}/".startswith(f"{outer}/") or (outer != inner and outer in holders)
+            disjoint = not f"{inner}/".startswith(f"{outer}/") or (outer != inner and outer in nestable)
             require(
-                apart,
+                disjoint,
                 field,
                 target,
                 f"The path overlaps {other}. Use a path that neither contains it nor is inside it.",

@@ -75,9 +75,11 @@ class ImageHealth(Part, frozen=True):
     successes_min: int | None = None
     unhealthy: OnUnhealthy | None = None
 
-    def over(self, own: Health) -> Health:
+    def apply_to(self, image_check: Health) -> Health:
         """Return an image's check with these changes."""
-        return replace(own, **{name: each for name, each in asdict(self).items() if name != "off" and each is not None})
+        return replace(
+            image_check, **{name: each for name, each in asdict(self).items() if name != "off" and each is not None}
+        )
 
 
 def check(health: Health) -> None:
@@ -91,11 +93,11 @@ def check(health: Health) -> None:
         _check_http(health.http)
     for name in ("interval_s", "timeout_s"):
         value = getattr(health, name)
-        good = math.isfinite(value) and PERIOD_S_MIN <= value <= PERIOD_S_MAX
-        require(good, f"life.health.{name}", value, f"Use a duration from {PERIOD_S_MIN:g} seconds to one day.")
+        valid = math.isfinite(value) and PERIOD_S_MIN <= value <= PERIOD_S_MAX
+        require(valid, f"life.health.{name}", value, f"Use a duration from {PERIOD_S_MIN:g} seconds to one day.")
     start_s = health.start_period_s
-    good = math.isfinite(start_s) and 0 <= start_s <= PERIOD_S_MAX
-    require(good, "life.health.start_period_s", start_s, "Use a duration from 0 seconds to one day.")
+    valid = math.isfinite(start_s) and 0 <= start_s <= PERIOD_S_MAX
+    require(valid, "life.health.start_period_s", start_s, "Use a duration from 0 seconds to one day.")
     for name in ("failures_max", "successes_min"):
         value = getattr(health, name)
         require(1 <= value <= COUNT_MAX, f"life.health.{name}", value, f"Use a number from 1 to {COUNT_MAX}.")
@@ -132,9 +134,9 @@ def _check_http(http: HttpCheck) -> None:
     for name in ("status_min", "status_max"):
         value = getattr(http, name)
         require(100 <= value <= 599, f"life.health.http.{name}", value, "Use an HTTP status code from 100 to 599.")
-    good = http.status_min <= http.status_max
+    valid = http.status_min <= http.status_max
     require(
-        good,
+        valid,
         "life.health.http.status_max",
         http.status_max,
         f"The value must be at least status_min, which is {http.status_min}.",

@@ -46,11 +46,11 @@ class Life(Part, frozen=True):
     image_health: ImageHealth | None = None
     systemd: bool = False
 
-    def goes_on(self, success: bool) -> bool:
+    def should_restart(self, success: bool) -> bool:
         """Whether a service is started again after its process ended like this."""
         return self.restart is Restart.ALWAYS or (self.restart is Restart.ON_FAILURE and not success)
 
-    def pause_s(self, tries: int, first_s: float, longest_s: float) -> float:
+    def restart_delay_s(self, tries: int, first_s: float, longest_s: float) -> float:
         """Return the pause after a number of tries, with the cluster's bounds if the job sets none."""
         first_s = self.backoff_s or first_s
         longest_s = max(first_s, self.backoff_max_s or longest_s)
@@ -59,14 +59,14 @@ class Life(Part, frozen=True):
 
 def check(life: Life) -> None:
     for name, value in (("backoff_s", life.backoff_s), ("backoff_max_s", life.backoff_max_s)):
-        good = math.isfinite(value) and 0 <= value <= BACKOFF_MAX_S
-        require(good, f"life.{name}", value, "Use a duration of up to one day, or 0 for the cluster's setting.")
+        valid = math.isfinite(value) and 0 <= value <= BACKOFF_MAX_S
+        require(valid, f"life.{name}", value, "Use a duration of up to one day, or 0 for the cluster's setting.")
     ordered = not life.backoff_max_s or life.backoff_s <= life.backoff_max_s
     require(ordered, "life.backoff_max_s", life.backoff_max_s, "The value must be at least life.backoff_s.")
     if life.health is not None:
         health.check(life.health)
     if life.image_health is not None:
-        health.check(life.image_health.over(Health(("true",))))
+        health.check(life.image_health.apply_to(Health(("true",))))
     _check_signals(life)
 
 
@@ -74,8 +74,8 @@ def _check_signals(life: Life) -> None:
     expected = f"Use one of: {', '.join(SIGNALS)}."
     for name, value in (("stop_signal", life.stop_signal), ("warn_signal", life.warn_signal)):
         require(not value or value in SIGNALS, f"life.{name}", value, expected)
-    good = math.isfinite(life.warn_s) and 0 <= life.warn_s <= WARN_MAX_S
-    require(good, "life.warn_s", life.warn_s, "Use a duration from 0 seconds to one week.")
+    valid = math.isfinite(life.warn_s) and 0 <= life.warn_s <= WARN_MAX_S
+    require(valid, "life.warn_s", life.warn_s, "Use a duration from 0 seconds to one week.")
     require(
         bool(life.warn_signal) == (life.warn_s > 0),
         "life.warn_s",

@@ -102,9 +102,9 @@ def _check_memory(limits: Limits) -> None:
     for each in limits.huge_pages:
         page = _PAGE.fullmatch(each.page)
         require(page, "limits.huge_pages.page", each.page, "Use a page size such as 2MB or 1GB.")
-        whole = page is not None and each.bytes % (int(page[1]) * _PAGE_UNITS[page[2]]) == 0
+        is_multiple = page is not None and each.bytes % (int(page[1]) * _PAGE_UNITS[page[2]]) == 0
         expected = f"Use a non-negative multiple of the page size, {each.page}."
-        require(whole and 0 <= each.bytes <= AMOUNT_MAX, "limits.huge_pages.bytes", each.bytes, expected)
+        require(is_multiple and 0 <= each.bytes <= AMOUNT_MAX, "limits.huge_pages.bytes", each.bytes, expected)
 
 
 def _check_cpu(limits: Limits) -> None:
@@ -118,7 +118,12 @@ def _check_cpu(limits: Limits) -> None:
     require(1_000 <= period <= 1_000_000, "limits.cpu_period_us", period, "Use 1000 to 1000000 microseconds.")
     for field in ("cores", "memory_nodes"):
         text = getattr(limits, field)
-        require(not text or members(text), f"limits.{field}", text, "Use a list of numbers below 4096, such as 0-3,8.")
+        require(
+            not text or parse_cpu_list(text),
+            f"limits.{field}",
+            text,
+            "Use a list of numbers below 4096, such as 0-3,8.",
+        )
     count = limits.exclusive_cores
     require(0 <= count <= CORES_MAX, "limits.exclusive_cores", count, f"Use a number from 0 to {CORES_MAX}.")
     require(
@@ -199,9 +204,9 @@ def _check_rlimits(rlimits: tuple[Rlimit, ...]) -> None:
                 value,
                 "Use a non-negative number, or -1 for unlimited.",
             )
-        order = each.ceiling == UNLIMITED or UNLIMITED < each.soft <= each.ceiling
+        ordered = each.ceiling == UNLIMITED or UNLIMITED < each.soft <= each.ceiling
         require(
-            order,
+            ordered,
             f"limits.rlimits.{each.name}",
             f"{each.soft}:{each.ceiling}",
             "The soft limit must not exceed the hard limit.",
@@ -213,7 +218,7 @@ def cpu_limit_milli_min(period_us: int) -> int:
     return max(CPU_LIMIT_MILLI_MIN, -(-1_000_000 // period_us))
 
 
-def members(text: str) -> tuple[int, ...]:
+def parse_cpu_list(text: str) -> tuple[int, ...]:
     """Return the numbers of a list such as "0-3,8", sorted; empty for what is none, or has numbers beyond 4095."""
     if not _LIST.fullmatch(text):
         return ()

@@ -24,7 +24,7 @@ PORTS_MAX = 32
 NETWORKS_MAX = 4
 HOSTS_MAX = 64
 SYSCTLS_MAX = 32
-GATEWAY = "host-gateway"
+HOST_GATEWAY = "host-gateway"
 """Docker's word for the address at which a container reaches its host."""
 MTU_MIN, MTU_MAX = 1280, 65_535
 """The least that IPv6 works with, and the most that a packet can have."""
@@ -78,20 +78,22 @@ def check(networking: Networking) -> None:
     _check_published(networking.publish)
     for field in ("rate_in", "rate_out"):
         rate = getattr(networking, field)
-        good = rate == 0 or RATE_BYTES_MIN <= rate <= RATE_BYTES_MAX
+        valid = rate == 0 or RATE_BYTES_MIN <= rate <= RATE_BYTES_MAX
         require(
-            good, f"networking.{field}", rate, f"Use at least {RATE_BYTES_MIN} bytes per second, or 0 for no limit."
+            valid, f"networking.{field}", rate, f"Use at least {RATE_BYTES_MIN} bytes per second, or 0 for no limit."
         )
     mac, mtu, networks = networking.mac, networking.mtu, networking.networks
     require(
-        not mac or _is_own(mac),
+        not mac or _is_local_unicast(mac),
         "networking.mac",
         mac,
         "Use a locally administered address such as 02:00:00:00:00:01. The first byte must end in 2, 6, a or e.",
     )
     require(mtu is None or MTU_MIN <= mtu <= MTU_MAX, "networking.mtu", mtu, f"Use {MTU_MIN} to {MTU_MAX} bytes.")
-    once = len(networks) <= NETWORKS_MAX and len(set(networks)) == len(networks)
-    require(once, "networking.networks", ", ".join(networks), f"List at most {NETWORKS_MAX} networks, each only once.")
+    unique = len(networks) <= NETWORKS_MAX and len(set(networks)) == len(networks)
+    require(
+        unique, "networking.networks", ", ".join(networks), f"List at most {NETWORKS_MAX} networks, each only once."
+    )
     for name in networks:
         require(
             _NAME.fullmatch(name),
@@ -106,9 +108,9 @@ def check(networking: Networking) -> None:
         name,
         "Use the name of a traffic class that an operator has defined.",
     )
-    good = not networking.hostname or HOSTNAME_PATTERN.fullmatch(networking.hostname)
+    valid = not networking.hostname or HOSTNAME_PATTERN.fullmatch(networking.hostname)
     require(
-        good,
+        valid,
         "networking.hostname",
         networking.hostname,
         "Use a single DNS label of up to 63 letters, digits or hyphens.",
@@ -120,7 +122,9 @@ def check(networking: Networking) -> None:
         f"A job can add at most {HOSTS_MAX} hosts.",
     )
     for host in networking.hosts:
-        require(_is_host(host), "networking.hosts", host, f"Use NAME=ADDRESS, or NAME={GATEWAY} for the task's node.")
+        require(
+            _is_host(host), "networking.hosts", host, f"Use NAME=ADDRESS, or NAME={HOST_GATEWAY} for the task's node."
+        )
     count = len(networking.sysctls)
     require(count <= SYSCTLS_MAX, "networking.sysctls", count, f"A job can set at most {SYSCTLS_MAX} sysctls.")
     for each in networking.sysctls:
@@ -134,7 +138,7 @@ def check(networking: Networking) -> None:
 def _is_host(text: str) -> bool:
     name, _, address = text.partition("=")
     try:
-        return _HOST.fullmatch(name) is not None and (address == GATEWAY or bool(ip_address(address)))
+        return _HOST.fullmatch(name) is not None and (address == HOST_GATEWAY or bool(ip_address(address)))
     except ValueError:
         return False
 
@@ -150,18 +154,18 @@ def _check_published(ports: tuple[Publish, ...]) -> None:
             "Use a port from 1 to 65535, or 0 to let the node pick one.",
         )
     chosen = [f"{each.host_port}/{each.protocol.value}" for each in ports if each.host_port]
-    twice = ", ".join(sorted({each for each in chosen if chosen.count(each) > 1}))
-    require(not twice, "networking.publish.host_port", twice, "Use each host port only once.")
+    duplicates = ", ".join(sorted({each for each in chosen if chosen.count(each) > 1}))
+    require(not duplicates, "networking.publish.host_port", duplicates, "Use each host port only once.")
 
 
-def _is_own(mac: str) -> bool:
+def _is_local_unicast(mac: str) -> bool:
     """Whether it is one that users may make up: of one station, and of no maker of hardware."""
     return _MAC.fullmatch(mac) is not None and int(mac[:2], 16) & (LOCAL_BIT | GROUP_BIT) == LOCAL_BIT
 
 
-def needs(networking: Networking, of_service: Iterable[Publish] = ()) -> Iterator[Need]:
+def needs(networking: Networking, service_ports: Iterable[Publish] = ()) -> Iterator[Need]:
     """`of_service`: ports that the task's service publishes."""
-    if any(each.local for each in (*networking.publish, *of_service)):
+    if any(each.local for each in (*networking.publish, *service_ports)):
         yield "network", "local-ports"
     yield from (("networks", name) for name in networking.networks)
     if networking.traffic_class:

@@ -35,11 +35,11 @@ class Notify(Part, frozen=True):
 
 def check(notify: Notify) -> None:
     url, mail = notify.url, notify.mail
-    good = not url or (len(url) <= URL_LENGTH_MAX and URL.fullmatch(url) is not None)
-    require(good, "notify.url", url[:80], "Use an http:// or https:// URL without a user name or a fragment.")
-    good = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses or [mail] * bool(mail)))
+    valid = not url or (len(url) <= URL_LENGTH_MAX and URL.fullmatch(url) is not None)
+    require(valid, "notify.url", url[:80], "Use an http:// or https:// URL without a user name or a fragment.")
+    valid = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses or [mail] * bool(mail)))
     require(
-        good,
+        valid,
         "notify.mail",
         mail[:80],
         f"Use up to {ADDRESSES_MAX} user names or email addresses, such as ana@example.org.",

@@ -33,12 +33,12 @@ class Placement(Part, frozen=True):
     prefer_spread: str = ""
 
     @property
-    def one_by_one(self) -> bool:
+    def depends_on_siblings(self) -> bool:
         """Whether where a task may go depends on where the job's others are."""
         return bool(self.per_node or self.spread or self.prefer_spread)
 
     @property
-    def hard(self) -> bool:
+    def has_hard_rules(self) -> bool:
         """Whether any rule has to be obeyed."""
         return bool(self.near or self.apart or self.per_node or self.spread)
 
@@ -49,9 +49,12 @@ def check(placement: Placement) -> None:
     _check_each(
         "placement.labels", placement.labels, _JOB_LABEL, "Use 1 to 63 letters, digits, '.', '_', '-', '/' or '='."
     )
-    most = placement.per_node
+    maximum = placement.per_node
     require(
-        0 <= most <= PER_NODE_MAX, "placement.per_node", most, f"Use a number up to {PER_NODE_MAX}, or 0 for no limit."
+        0 <= maximum <= PER_NODE_MAX,
+        "placement.per_node",
+        maximum,
+        f"Use a number up to {PER_NODE_MAX}, or 0 for no limit.",
     )
     for field in ("spread", "prefer_spread"):
         label = getattr(placement, field)
@@ -69,7 +72,7 @@ def check(placement: Placement) -> None:
     )
 
 
-def _check_each(field: str, words: tuple[str, ...], form: re.Pattern[str], expected: str) -> None:
-    require(len(words) <= RULES_MAX, field, len(words), f"List at most {RULES_MAX} entries.")
-    for word in words:
-        require(form.fullmatch(word), field, word, expected)
+def _check_each(field: str, values: tuple[str, ...], pattern: re.Pattern[str], expected: str) -> None:
+    require(len(values) <= RULES_MAX, field, len(values), f"List at most {RULES_MAX} entries.")
+    for value in values:
+        require(pattern.fullmatch(value), field, value, expected)

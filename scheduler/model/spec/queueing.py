@@ -112,26 +112,29 @@ def _check_after(queueing: Queueing) -> None:
     require(len(set(after)) == len(after), "queueing.after", len(after), "List each dependency only once.")
     for each in after:
         _check_dependency(each)
-    one_by_one = sum(each.kind is After.CORRESPONDING for each in after)
+    aftercorr_count = sum(each.kind is After.CORRESPONDING for each in after)
     require(
-        one_by_one <= 1, "queueing.after", f"{one_by_one} aftercorr", "A job can have only one aftercorr dependency."
+        aftercorr_count <= 1,
+        "queueing.after",
+        f"{aftercorr_count} aftercorr",
+        "A job can have only one aftercorr dependency.",
     )
     require(
-        not (one_by_one and queueing.after_any),
+        not (aftercorr_count and queueing.after_any),
         "queueing.after_any",
         True,
         "An aftercorr dependency cannot be one of several alternatives.",
     )
 
 
-def _check_dependency(each: Dependency) -> None:
-    require(each.job > 0, "queueing.after.job", each.job, "Use a job ID.")
-    good = math.isfinite(each.delay_s) and 0 <= each.delay_s <= DELAY_MAX_S
-    require(good, "queueing.after.delay_s", each.delay_s, "Use a duration from 0 seconds to one year.")
-    delayed = each.delay_s > 0
+def _check_dependency(dependency: Dependency) -> None:
+    require(dependency.job > 0, "queueing.after.job", dependency.job, "Use a job ID.")
+    valid = math.isfinite(dependency.delay_s) and 0 <= dependency.delay_s <= DELAY_MAX_S
+    require(valid, "queueing.after.delay_s", dependency.delay_s, "Use a duration from 0 seconds to one year.")
+    delayed = dependency.delay_s > 0
     require(
-        not delayed or each.kind is After.AFTER,
+        not delayed or dependency.kind is After.AFTER,
         "queueing.after.delay_s",
-        each.delay_s,
+        dependency.delay_s,
         "Only an `after` dependency can have a delay.",
     )

@@ -48,7 +48,7 @@ class Script(Part, frozen=True):
     file: str = ""
 
     @property
-    def is_written(self) -> bool:
+    def has_text(self) -> bool:
         return bool(self.text) or self.text_at_home
 
     @property
@@ -97,9 +97,9 @@ def check(script: Script) -> None:
         comment[:80],
         f"Use at most {COMMENT_LENGTH_MAX:,} characters.",
     )
-    folder = script.directory
-    good = not folder or (folder.startswith("/") and len(folder) <= PATH_LENGTH_MAX and "\n" not in folder)
-    require(good, "script.directory", folder[:80], "Use an absolute path.")
+    directory = script.directory
+    valid = not directory or (directory.startswith("/") and len(directory) <= PATH_LENGTH_MAX and "\n" not in directory)
+    require(valid, "script.directory", directory[:80], "Use an absolute path.")
     require(0 <= script.umask <= 0o777, "script.umask", script.umask, "Use a number from 0 to 511 (octal 0777).")
     require(
         not script.text_at_home,
@@ -116,7 +116,7 @@ def as_sent(script: Script) -> Script:
     return replace(script, text="", text_at_home=True) if large else script
 
 
-def file_name(pattern: str, values: Mapping[str, str]) -> str:
+def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:
     """Return the name that a pattern means; `values`: by placeholder. A number after the % sets a number's width."""
     if "\\" in pattern:  # as there: then it is taken as it is
         return pattern.replace("\\", "")

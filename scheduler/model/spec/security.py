@@ -89,8 +89,8 @@ def needs(security: Security) -> Iterator[Need]:
 
 def capabilities(security: Security) -> tuple[str, ...]:
     """Return what the container's processes may have at most, sorted."""
-    kept = set() if ALL in security.capabilities_drop else CAPABILITIES_DEFAULT - set(security.capabilities_drop)
-    return tuple(sorted(kept | set(security.capabilities_add)))
+    retained = set() if ALL in security.capabilities_drop else CAPABILITIES_DEFAULT - set(security.capabilities_drop)
+    return tuple(sorted(retained | set(security.capabilities_add)))
 
 
 def _check_capabilities(field: str, names: tuple[str, ...], known: frozenset[str]) -> None:

@@ -12,9 +12,9 @@ from typing import Any
 
 from node.base.notation.quantities import parse_duration, parse_size
 from node.base.notation.signal_names import signal_name
-from node.cli.compose.service import MEMORY_MOST
+from node.cli.compose.service import DEFAULT_MEMORY_LIMIT
 from scheduler.services import completion
-from tests.references import keep, read_parts
+from tests.references import read_parts, write_reference
 
 HERE = Path(__file__).with_name("reference")
 FILES, UNDERSTOOD = HERE / "compose.txt", HERE / "compose.json"
@@ -22,23 +22,23 @@ REFUSED = "refused"
 Table = dict[str, Any]
 
 
-def write_part(text: str, folder: Path) -> None:
+def write_part(text: str, directory: Path) -> None:
     """Write the Compose file of a part, and what it has beside it."""
     first, *others = re.split(r"(?m)^--- ", text)
-    (folder / "compose.yaml").write_text(first)
+    (directory / "compose.yaml").write_text(first)
     for name, _, content in (other.partition("\n") for other in others):
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(content.rstrip("\n") + "\n")
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(content.rstrip("\n") + "\n")
 
 
-def of_compose(folder: Path, options: str) -> Table | str:
+def of_compose(directory: Path, options: str) -> Table | str:
     """Ask the real one, with no variables of this shell but these."""
     environment = {"PATH": os.environ["PATH"], "HOME": "/root"}
-    asked = ["docker-compose", "--file", "compose.yaml", *options.split(), "config", "--format", "json"]
-    said = subprocess.run(asked, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    if said.returncode:
+    command = ["docker-compose", "--file", "compose.yaml", *options.split(), "config", "--format", "json"]
+    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    if result.returncode:
         return REFUSED
-    services = _without_doubled_dollars(json.loads(said.stdout))["services"]
+    services = _without_doubled_dollars(json.loads(result.stdout))["services"]
     return {name: _clean(_of_config(each)) for name, each in services.items()}
 
 
@@ -81,12 +81,12 @@ def _check_of(check: Table) -> Table:
     if check.get("disable") or kind == "NONE":
         return {"images_check": {"off": True}}
     if not kind:
-        return {"images_check": {f"{name}_s": _seconds(check[name]) for name in DOCKERS_TIMES if name in check}}
-    times = (_seconds(check.get(name, usual)) for name, usual in DOCKERS_TIMES.items())
+        return {"images_check": {f"{name}_s": _seconds(check[name]) for name in DOCKER_CHECK_DEFAULTS if name in check}}
+    times = (_seconds(check.get(name, usual)) for name, usual in DOCKER_CHECK_DEFAULTS.items())
     return {"check": [[*({"CMD-SHELL": ["sh", "-c"], "CMD": []}[kind]), *words], *times]}
 
 
-DOCKERS_TIMES = {"interval": "30s", "timeout": "30s", "start_period": "0s"}
+DOCKER_CHECK_DEFAULTS = {"interval": "30s", "timeout": "30s", "start_period": "0s"}
 
 
 def _seconds(text: str) -> float:
@@ -98,17 +98,17 @@ def of_request(body: Mapping[str, Any]) -> Table:
     parts: dict[str, Table] = {
         name: body.get(name) or {} for name in ("networking", "files", "limits", "life", "limit")
     }
-    check, most = parts["life"].get("health"), parts["limit"].get("memory_bytes")
-    own = body.get("argv") or ["ENTRYPOINT", *(body.get("arguments") or ["CMD"])]
+    check, memory_limit = parts["life"].get("health"), parts["limit"].get("memory_bytes")
+    argv = body.get("argv") or ["ENTRYPOINT", *(body.get("arguments") or ["CMD"])]
     return _clean({
         "image": body["image"],
-        "runs": own,
+        "runs": argv,
         "env": body.get("env"),
         "ports": [f"{each.get('host_port', '')}:{each['port']}/{each.get('protocol', 'tcp')}"
                   for each in parts["networking"].get("publish", ())],
         "volumes": [f"{each['name']}:{each['target']}{':ro' * each.get('read_only', False)}"
                     for each in parts["files"].get("volumes", ())],
-        "memory": 0 if most == parse_size(MEMORY_MOST) else most or body.get("memory_bytes"),
+        "memory": 0 if memory_limit == parse_size(DEFAULT_MEMORY_LIMIT) else memory_limit or body.get("memory_bytes"),
         "cpu": parts["limit"].get("cpu_milli"),
         "shm": parts["files"].get("shm_bytes"),
         "pids": body.get("pids_max"),
@@ -132,17 +132,17 @@ def of_request(body: Mapping[str, Any]) -> Table:
     })  # fmt: skip
 
 
-def _clean(told: Table) -> Table:
-    return {name: value for name, value in told.items() if value}
+def _clean(table: Table) -> Table:
+    return {name: value for name, value in table.items() if value}
 
 
-def ask_compose(folder: Path) -> None:
+def record_compose_reference(directory: Path) -> None:
     """Ask the real one what it understands of each file, and keep that."""
     understood = {}
     for number, (title, (options, text)) in enumerate(read_parts(FILES).items()):
-        there = folder / f"{number}"
-        there.mkdir(parents=True)
-        write_part(text, there)
-        understood[title] = of_compose(there, options)
+        case_dir = directory / f"{number}"
+        case_dir.mkdir(parents=True)
+        write_part(text, case_dir)
+        understood[title] = of_compose(case_dir, options)
     version = subprocess.check_output(["docker-compose", "version", "--short"], text=True).strip()
-    keep(UNDERSTOOD, f"Docker Compose {version}", understood)
+    write_reference(UNDERSTOOD, f"Docker Compose {version}", understood)

@@ -22,9 +22,9 @@ from typing import Any, Protocol
 
 import yaml
 
-from tests.end_to_end.docker.compose_files import ask_compose
+from tests.end_to_end.docker.compose_files import record_compose_reference
 from tests.end_to_end.docker.images import archives
-from tests.references import Answers, keep, read_parts, without_chance
+from tests.references import Answers, normalize, read_parts, write_reference
 
 HERE = Path(__file__).with_name("reference")
 ANSWERS = HERE / "answers.json"
@@ -39,7 +39,7 @@ FILE = {
     "secrets": {"word": {"file": "./app.conf"}},
     "configs": {"conf": {"file": "./app.conf"}},
 }
-_CHANCE = (
+_VOLATILE_PATTERNS = (
     (r"(?m)^(FOFOCA_\w+|container|TERM)=.*\n", ""),  # TERM is Podman's own habit where there is no terminal
     (r"[ \t]+(?=\n|$)", ""),
 )
@@ -59,25 +59,25 @@ class Engine(Protocol):
     def stop(self) -> None: ...
 
 
-def ask(engine: Engine, folder: Path) -> Answers:
+def run_cases(engine: Engine, directory: Path) -> Answers:
     """Return the answers by the questions; those of a service without any are its output and exit code."""
-    shutil.copytree(HERE / "project", folder)
+    shutil.copytree(HERE / "project", directory)
     parts = read_parts(HERE / "questions.txt")
     questions = {name: text.split("\n")[:-1] for name, (_, text) in parts.items()}
     questions = {name: [line for line in lines if line] for name, lines in questions.items()}
     services = {name: _service(fields, questions[name]) for name, (fields, _) in parts.items()}
-    (folder / "compose.yaml").write_text(yaml.safe_dump({**FILE, "services": services}, sort_keys=False))
-    engine.up(folder / "compose.yaml")
+    (directory / "compose.yaml").write_text(yaml.safe_dump({**FILE, "services": services}, sort_keys=False))
+    engine.up(directory / "compose.yaml")
     _wait(engine, questions)
     engine.stop()
     logs, codes = _logs(engine), engine.codes()
     answers = {}
-    for name, asked in questions.items():
+    for name, commands in questions.items():
         text = logs.get(name, "")
-        if asked:
-            answers |= {f"{name}: {line}": answer for line, answer in zip(asked, _split(text), strict=True)}
+        if commands:
+            answers |= {f"{name}: {line}": answer for line, answer in zip(commands, _split(text), strict=True)}
         elif name != SERVER:
-            answers[name] = without_chance(f"{text}=> {codes.get(name)}", _CHANCE)
+            answers[name] = normalize(f"{text}=> {codes.get(name)}", _VOLATILE_PATTERNS)
     return answers
 
 
@@ -87,8 +87,8 @@ def _logs(engine: Engine) -> dict[str, str]:
 
 
 def _service(fields: str, questions: list[str]) -> dict[str, Any]:
-    asked = {"command": ["ask", *(line.replace("$", "$$") for line in questions)]} if questions else {}
-    return {"image": "base", **SMALL, **asked, **(yaml.safe_load(fields or "{}"))}
+    command = {"command": ["ask", *(line.replace("$", "$$") for line in questions)]} if questions else {}
+    return {"image": "base", **SMALL, **command, **(yaml.safe_load(fields or "{}"))}
 
 
 def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
@@ -98,8 +98,8 @@ def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
         logs, codes = _logs(engine), engine.codes()
         missing = [
             name
-            for name, asked in questions.items()
-            if not re.search(r"(?m)^=== end$" if asked else r"(?m)^ready$", logs.get(name, ""))
+            for name, commands in questions.items()
+            if not re.search(r"(?m)^=== end$" if commands else r"(?m)^ready$", logs.get(name, ""))
             and name not in codes
             and name != SERVER
         ]
@@ -114,9 +114,9 @@ def _split(log: str) -> Iterator[str]:
     """Yield each answer, its exit code last, with what is of the day replaced."""
     head, *answers = re.split(r"(?m)^=== (?:question|end)\n", log)
     hostname, _, address = head.removeprefix("=== ").strip().partition(" ")
-    own = ((re.escape(hostname or "-"), "HOSTNAME"), (re.escape(address or "-"), "ADDRESS"))
+    host_patterns = ((re.escape(hostname or "-"), "HOSTNAME"), (re.escape(address or "-"), "ADDRESS"))
     for answer in answers[:-1]:
-        yield without_chance(answer, (*own, *_CHANCE))
+        yield normalize(answer, (*host_patterns, *_VOLATILE_PATTERNS))
 
 
 class Docker:
@@ -131,7 +131,7 @@ class Docker:
 
     def up(self, file: Path) -> None:
         self._compose += ["--file", f"{file}"]
-        self._say("create")
+        self._run_compose("create")
         services = list(yaml.safe_load(file.read_text())["services"])
         checked = [name for name in services if "check" in name]
         threading.Thread(target=self._check_health, args=(checked,), daemon=True).start()
@@ -146,7 +146,7 @@ class Docker:
             self._not_started[service] = 127 if re.search("not found|no such file", started.stderr) else 126
 
     def logs(self) -> Mapping[str, str]:
-        lines = self._say("logs", "--no-color").splitlines()
+        lines = self._run_compose("logs", "--no-color").splitlines()
         texts: dict[str, str] = {}
         for line in lines:
             name, _, text = line.partition(" | ")
@@ -158,19 +158,19 @@ class Docker:
         """Podman leaves it to systemd to say when. It refuses for a container without a check, and before the start."""
         while not self._stopped.wait(1.0):
             for name in services:
-                asked = [*self._podman, "healthcheck", "run", f"{FILE['name']}-{name}-1"]
-                subprocess.run(asked, env=self._environment, check=False, capture_output=True)
+                command = [*self._podman, "healthcheck", "run", f"{FILE['name']}-{name}-1"]
+                subprocess.run(command, env=self._environment, check=False, capture_output=True)
 
     def codes(self) -> Mapping[str, int]:
-        told = map(json.loads, self._say("ps", "--all", "--format", "json").splitlines())
-        ended = {each["Service"]: each["ExitCode"] for each in told if each["State"] == "exited"}
+        containers = map(json.loads, self._run_compose("ps", "--all", "--format", "json").splitlines())
+        ended = {each["Service"]: each["ExitCode"] for each in containers if each["State"] == "exited"}
         return {**ended, **self._not_started}
 
     def stop(self) -> None:
         self._stopped.set()
-        self._say("stop")
+        self._run_compose("stop")
 
-    def _say(self, *words: str) -> str:
+    def _run_compose(self, *words: str) -> str:
         return subprocess.run(
             [*self._compose, *words], env=self._environment, check=True, capture_output=True, text=True
         ).stdout
@@ -178,24 +178,24 @@ class Docker:
 
 def main() -> None:
     """Start a real engine, ask it, keep what it says, and take it down. Ask Compose, too."""
-    folder = Path(tempfile.mkdtemp(prefix="fofoca-docker.", dir="/tmp"))  # Podman takes no long paths
-    top = folder / "engine"
+    directory = Path(tempfile.mkdtemp(prefix="fofoca-docker.", dir="/tmp"))  # Podman takes no long paths
+    top = directory / "engine"
     try:
-        ask_compose(folder / "files")
+        record_compose_reference(directory / "files")
         up = subprocess.run([HERE / "podman.sh", "up", top], check=True, stdout=subprocess.PIPE, text=True)
         name, _, value = up.stdout.strip().partition("=")
-        places = ["podman", "--root", f"{top}/root", "--runroot", f"{top}/run"]
-        for _, archive in archives(folder):
-            subprocess.run([*places, "load", "--quiet", "--input", archive], check=True, stdout=subprocess.DEVNULL)
+        podman = ["podman", "--root", f"{top}/root", "--runroot", f"{top}/run"]
+        for _, archive in archives(directory):
+            subprocess.run([*podman, "load", "--quiet", "--input", archive], check=True, stdout=subprocess.DEVNULL)
         version = subprocess.check_output(["podman", "--version"], text=True).strip()
-        keep(
+        write_reference(
             ANSWERS,
             version,
-            ask(Docker({name: value, "CONTAINERS_CONF": f"{top}/containers.conf"}, places), folder / "asked"),
+            run_cases(Docker({name: value, "CONTAINERS_CONF": f"{top}/containers.conf"}, podman), directory / "asked"),
         )
     finally:
         subprocess.run([HERE / "podman.sh", "down", top], check=False)
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

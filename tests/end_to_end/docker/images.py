@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from node.containers.images.busybox import build_busybox_rootfs
 from tests.node.containers.images.packing import Entry, docker_archive, entry, tar
 
-ASK = """#!/bin/sh
+RUN_COMMANDS_SCRIPT = """#!/bin/sh
 # ask QUESTION...: answers each, then waits to be ended
 trap 'exit 0' TERM
 echo "=== $(hostname) $(ip -4 -o addr show eth0 2>/dev/null | sed 's/.*inet \\([0-9.]*\\).*/\\1/')"
@@ -73,7 +73,7 @@ echo ready; exec sleep 999
 """The one unit of a system says what it sees. Like most of Debian's it asks for mounts, which it can't have."""
 QUIET = "[Manager]\nShowStatus=no\nLogTarget=journal\nLogLevel=crit\n"
 MISSING = [name for name in ("tini-static", "s6-svscan", "systemctl") if shutil.which(name) is None]
-LOOK = 'echo "$(pwd) $(id -u) $WORD" >>/tmp/looked'
+RECORD_CHECK = 'echo "$(pwd) $(id -u) $WORD" >>/tmp/looked'
 READY = "echo ready; while :; do sleep 0.1; done"
 PASSWD = """root:x:0:0:root:/root:/bin/sh
 daemon:x:1:1:daemon:/usr/sbin:/usr/sbin/nologin
@@ -92,7 +92,7 @@ class Image(NamedTuple):
     """Those of this machine that it has, with their libraries."""
 
 
-def folder(name: str, user: int = 0, mode: int = 0o755) -> Entry:
+def directory(name: str, user: int = 0, mode: int = 0o755) -> Entry:
     return entry(name, kind=tarfile.DIRTYPE, uid=user, gid=user, mode=mode)
 
 
@@ -120,29 +120,34 @@ def _system() -> Iterator[Entry]:
 
 
 SLOPPY = (
-    folder("tmp/build", mode=0o755), file("tmp/build/out", "built\n"), file("dev/shm/table", "table\n"),
-    folder("run/app", 1000), file("run/app/pid", "7\n", 1000), folder("var/cache/app"), file("var/cache/app/list"),
+    directory("tmp/build", mode=0o755), file("tmp/build/out", "built\n"), file("dev/shm/table", "table\n"),
+    directory("run/app", 1000), file("run/app/pid", "7\n", 1000), directory("var/cache/app"),
+        file("var/cache/app/list"),
 )  # fmt: skip
 PACKAGES = tuple(f"usr/lib/{name}" for name in ("removed", "replaced", "moved", "upgraded", "emptied"))
 INSTALLED = (
-    *(each for top in PACKAGES for each in (folder(top), folder(f"{top}/data"), file(f"{top}/data/old", "old\n"))),
+    *(
+        each
+        for top in PACKAGES
+        for each in (directory(top), directory(f"{top}/data"), file(f"{top}/data/old", "old\n"))
+    ),
     file("usr/lib/file"),
     file("etc/app.conf", "key = old\n"),
 )
 """Files of installed packages, which the questions about administration change."""
 IMAGES = {
     "base": Image({"Cmd": ["sh"]}),
-    "named": Image({"User": "app", "WorkingDir": "/srv/app"}, (folder("srv/app", 1000), file("srv/app/x"))),
+    "named": Image({"User": "app", "WorkingDir": "/srv/app"}, (directory("srv/app", 1000), file("srv/app/x"))),
     "numbered": Image({"User": "4321"}),
     "variables": Image(
         {"Env": ["PATH=/opt/tool/bin:/usr/bin:/bin", "A=of the image", "B=of the image", "C=x", "D="]},
-        (folder("opt/tool"), folder("opt/tool/bin"), script("opt/tool/bin/tool", "#!/bin/sh\necho $0\n")),
+        (directory("opt/tool"), directory("opt/tool/bin"), script("opt/tool/bin/tool", "#!/bin/sh\necho $0\n")),
     ),
     "sloppy": Image({}, SLOPPY),
     "installed": Image({}, INSTALLED),
     "volumes": Image(
         {"Volumes": {"/data": {}}, "User": "app"},
-        (folder("data", 1000, 0o700), file("data/seed", "seed\n", 1000), folder("more", 1000)),
+        (directory("data", 1000, 0o700), file("data/seed", "seed\n", 1000), directory("more", 1000)),
     ),
     "scripted": Image(
         {"Entrypoint": ["/docker-entrypoint.sh"], "Cmd": ["serve", "--all"]},
@@ -153,21 +158,21 @@ IMAGES = {
     "tini": Image({"Entrypoint": ["tini-static", "--"], "Cmd": ["echo", "up"]}, (), ("tini-static",)),
     "checked": Image({
         "User": "app", "WorkingDir": "/srv", "Env": ["WORD=word"],
-        "Healthcheck": {"Test": ["CMD-SHELL", f"{LOOK}; test ! -e /tmp/unwell"], "Interval": 3600 * 10**9},
+        "Healthcheck": {"Test": ["CMD-SHELL", f"{RECORD_CHECK}; test ! -e /tmp/unwell"], "Interval": 3600 * 10**9},
     }),
     "shelled": Image({"Entrypoint": ["/bin/sh", "-c", 'echo "shell $0 $1"'], "Cmd": ["one", "two"]}),
     "interrupted": Image({"StopSignal": "SIGINT", "Cmd": ["sh", "-c", f"trap 'echo int; exit 5' INT; {READY}"]}),
 }  # fmt: skip
 
 
-def archives(where: Path, *names: str) -> Iterator[tuple[str, Path]]:
+def archives(output_dir: Path, *names: str) -> Iterator[tuple[str, Path]]:
     """Write these images, or all, as `docker save` does, and yield its name and file."""
     base = tar(*_base())
     for name in names or IMAGES:
         image = IMAGES[name]
         entries = (*image.entries, *_programs(image.programs))
         layers = [base, *([tar(*entries)] if entries else [])]
-        path = where / f"{name}.tar"
+        path = output_dir / f"{name}.tar"
         path.write_bytes(docker_archive(layers, tags=(f"{name}:latest",), **image.config))
         yield name, path
 
@@ -180,25 +185,25 @@ def _programs(names: tuple[str, ...]) -> Iterator[Entry]:
 
 
 def _base() -> Iterator[Entry]:
-    with tempfile.TemporaryDirectory() as there:
-        top = Path(there, "rootfs")
+    with tempfile.TemporaryDirectory() as temp_dir:
+        top = Path(temp_dir, "rootfs")
         build_busybox_rootfs(top)
         for path in sorted(top.rglob("*")):
             name = f"{path.relative_to(top)}"
             if path.is_symlink():
                 yield link(name, os.readlink(path))
             elif path.is_dir():
-                yield folder(name, mode=path.stat().st_mode & 0o7777)
+                yield directory(name, mode=path.stat().st_mode & 0o7777)
             elif name not in ("etc/passwd", "etc/group"):
                 yield entry(name, path.read_bytes(), mode=path.stat().st_mode & 0o7777)
     yield file("etc/passwd", PASSWD)
     yield file("etc/group", GROUP)
-    yield folder("home/app", 1000)
-    yield folder("srv")
+    yield directory("home/app", 1000)
+    yield directory("srv")
     yield file("srv/hello", "hello\n")
-    yield folder("var/lib")
-    yield folder("var/cache")
+    yield directory("var/lib")
+    yield directory("var/cache")
     yield link("var/run", "../run")
-    yield folder("dev/shm", mode=0o1777)
-    yield folder("usr/lib")
-    yield script("bin/ask", ASK)
+    yield directory("dev/shm", mode=0o1777)
+    yield directory("usr/lib")
+    yield script("bin/ask", RUN_COMMANDS_SCRIPT)

@@ -21,8 +21,8 @@ class LabEngine:
         self._agents = Agents([AgentAddress("n1", socket_path=lab.nodes[0].api_socket)], lab.token)
         self._jobs: dict[str, int] = {}
 
-    def take_images(self, folder: Path) -> None:
-        for name, archive in archives(folder):
+    def import_images(self, directory: Path) -> None:
+        for name, archive in archives(directory):
             self._fofoca.ok("image", "import", name, archive)
             archive.unlink()
 

@@ -31,14 +31,14 @@ from pathlib import Path
 
 from node.base.notation.quantities import parse_duration
 from node.lab import status
-from tests.end_to_end.command_line import CommandLine, remains_of
-from tests.end_to_end.endurance.audit import Reckoning
+from tests.end_to_end.command_line import CommandLine, lab_leftovers
+from tests.end_to_end.endurance.audit import Audit
 from tests.end_to_end.endurance.faults import Faults
 from tests.end_to_end.endurance.load import Load
-from tests.end_to_end.endurance.queries import Questions
-from tests.end_to_end.endurance.reservations import Windows
+from tests.end_to_end.endurance.queries import Queries
+from tests.end_to_end.endurance.reservations import Reservations
 from tests.end_to_end.endurance.samples import Samples
-from tests.end_to_end.endurance.service_load import Standing
+from tests.end_to_end.endurance.service_load import ServiceLoad
 from tests.end_to_end.slurm.accounts import User
 from tests.upgrade import released
 from tests.upgrade.mixed_lab import NODES, MixedLab
@@ -48,7 +48,7 @@ LOG_LINES = 40
 PAUSE_MAX_S = 1.5
 MEMORY = "512M"
 """Of each node: little, so that a few greedy tasks are too many."""
-TOLD_EVERY_S = 60.0
+REPORT_EVERY_S = 60.0
 
 
 def main(arguments: list[str]) -> int:
@@ -61,18 +61,18 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--protected", action="store_true", help="hosts and their disks are lost one after the other")
     options = parser.parse_args(arguments)
     print(f"seed {options.seed}", file=sys.stderr)
-    with tempfile.TemporaryDirectory(prefix="fofoca-endurance.") as folder:
-        old, links = Path(folder) / "released", Path(folder) / "links"
+    with tempfile.TemporaryDirectory(prefix="fofoca-endurance.") as directory:
+        old, links = Path(directory) / "released", Path(directory) / "links"
         links.mkdir()
         old.mkdir()
-        Path(folder).chmod(0o755)
+        Path(directory).chmod(0o755)
         former = frozenset(filter(None, options.released.split(",")))
         if bool(former) + options.mixed + options.protected > 1:
             parser.error("--released, --mixed and --protected don't go together")
-        if (former or options.mixed) and (why_not := released.export(old)):
-            parser.error(why_not)
+        if (former or options.mixed) and (error := released.export(old)):
+            parser.error(error)
         lab = MixedLab(f"endure{os.getpid()}", old, links)
-        slurm = Path(folder) / "slurm"
+        slurm = Path(directory) / "slurm"
         user = User(f"fofoca-e{os.getpid() % 100_000}", CommandLine(lab.fofoca.lab), str(slurm))
         try:
             subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user.name], check=True)
@@ -83,47 +83,52 @@ def main(arguments: list[str]) -> int:
                 protected = ["--protected"] if options.protected else []
                 lab.up("--memory", MEMORY, "--overcommit", "auto", *protected, present=frozenset(NODES))
                 lab.fofoca.ok("slurm", "install", slurm)
-            chance, lasts_s = random.Random(options.seed), parse_duration(options.lasts)
-            differences = endure(lab, user, chance, lasts_s, mixed=options.mixed, protected=options.protected)
+            rng, duration_s = random.Random(options.seed), parse_duration(options.lasts)
+            differences = endure(lab, user, rng, duration_s, mixed=options.mixed, protected=options.protected)
         finally:
             lab.fofoca("lab", "down")
             subprocess.run(["userdel", "--remove", user.name], capture_output=True, check=False)
-    differences += [f"left behind: {line}" for line in remains_of(lab.fofoca.lab)]
+    differences += [f"left behind: {line}" for line in lab_leftovers(lab.fofoca.lab)]
     print("\n".join(differences) or "nothing was lost, doubled or left behind")
     return 1 if differences else 0
 
 
 def endure(
-    lab: MixedLab, user: User, chance: random.Random, lasts_s: float, *, mixed: bool, protected: bool
+    lab: MixedLab, user: User, rng: random.Random, duration_s: float, *, mixed: bool, protected: bool
 ) -> list[str]:
     """Load and trouble, then calm, then the reckoning."""
-    load = Load(lab, user, random.Random(chance.random()))
-    faults = Faults(lab, load, random.Random(chance.random()), mixed=mixed, protected=protected)
-    standing, samples = Standing(lab, load, random.Random(chance.random())), Samples(lab, load)
-    questions = Questions(lab, load, Path(user.commands), random.Random(chance.random()))
-    windows = Windows(lab, load, random.Random(chance.random()))
-    parts = load, standing, windows, questions, faults
+    load = Load(lab, user, random.Random(rng.random()))
+    faults = Faults(lab, load, random.Random(rng.random()), mixed=mixed, protected=protected)
+    services, samples = ServiceLoad(lab, load, random.Random(rng.random())), Samples(lab, load)
+    queries = Queries(lab, load, Path(user.commands), random.Random(rng.random()))
+    reservations = Reservations(lab, load, random.Random(rng.random()))
+    parts = load, services, reservations, queries, faults
     try:
-        faults.make_ready()
-        standing.warm_up()
-        reckoning = Reckoning(lab, load)
-        began_s = told_s = time.monotonic()
-        while (now := time.monotonic()) < began_s + lasts_s:
+        faults.prepare()
+        services.warm_up()
+        audit = Audit(lab, load)
+        started_s = reported_s = time.monotonic()
+        while (now := time.monotonic()) < started_s + duration_s:
             load.step()
-            standing.step(now)
-            windows.step(now)
-            questions.step(now, faults.hit)
+            services.step(now)
+            reservations.step(now)
+            queries.step(now, faults.affected)
             samples.step(now)
             faults.step(now)
-            if now > told_s + TOLD_EVERY_S:
-                told_s = now
-                print(f"{now - began_s:5.0f} s:", *parts, sep="; ", file=sys.stderr, flush=True)
-            time.sleep(chance.uniform(0.0, PAUSE_MAX_S))
+            if now > reported_s + REPORT_EVERY_S:
+                reported_s = now
+                print(f"{now - started_s:5.0f} s:", *parts, sep="; ", file=sys.stderr, flush=True)
+            time.sleep(rng.uniform(0.0, PAUSE_MAX_S))
         faults.heal()
         print("all is healed", *parts, f"\n{samples}", sep="; ", file=sys.stderr, flush=True)
-        differences = [*faults.differences, *questions.differences(), *windows.differences(), *standing.differences()]
-        windows.close()
-        return [*differences, *reckoning.differences(), *samples.differences()]
+        differences = [
+            *faults.differences,
+            *queries.differences(),
+            *reservations.differences(),
+            *services.differences(),
+        ]
+        reservations.close()
+        return [*differences, *audit.differences(), *samples.differences()]
     except AssertionError:
         for node in lab.lab.nodes:
             print(f"--- {node.name}", *status.last_log_lines(node, LOG_LINES), sep="\n", file=sys.stderr)

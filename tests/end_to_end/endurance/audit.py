@@ -13,46 +13,46 @@ from pathlib import Path
 from typing import Any
 
 from node.lab import status
-from tests.end_to_end.census import Node, compared
+from tests.end_to_end.census import Node, diff_resources
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.load import Load, Submission
 from tests.upgrade.mixed_lab import NODES, MixedLab
 
 END_TIMEOUT_S = 300.0
-LEFT_TIMEOUT_S = 150.0
+CLEANUP_TIMEOUT_S = 150.0
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 GROWTH_MAX = 2.0
 LINES_MAX = 30
-WARMING = ("batch", "talking", "array", "published")
-PASSING = ("file ", "folder mounts/", "mount ", "descriptor user:")
+WARM_UP_KINDS = ("batch", "talking", "array", "published")
+IGNORED_PREFIXES = ("file ", "folder mounts/", "mount ", "descriptor user:")
 """What nodes keep on purpose, in amounts that depend on what ran there, such as images, outputs and maps of ids."""
 
 
-class Reckoning:
+class Audit:
     """Of one lab; made before the trouble begins."""
 
     def __init__(self, lab: MixedLab, load: Load) -> None:
         self._lab = lab
         self._load = load
         self._warm_up()
-        self._before = {name: self._holds(name) for name in NODES}
+        self._before = {name: self._resources(name) for name in NODES}
         self._memory = {name: self._memory_bytes(name) for name in NODES}
 
     def _warm_up(self) -> None:
         """Some jobs on each node, so that what is made once is there."""
-        for node, kind in [(node, kind) for node in NODES for kind in WARMING]:
+        for node, kind in [(node, kind) for node in NODES for kind in WARM_UP_KINDS]:
             job = self._load.submit_now(kind, node)
             eventually("it ends", lambda: self._state(node, job) in FINAL, END_TIMEOUT_S)  # noqa: B023
         time.sleep(2.0)
 
     def _state(self, node: str, job: int) -> str:
-        return str(self._load.ask(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
+        return str(self._load.request(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
 
-    def _holds(self, name: str) -> Counter[str]:
-        held = Node(self._lab.fofoca, name).holds()
+    def _resources(self, name: str) -> Counter[str]:
+        held = Node(self._lab.fofoca, name).resources_in_use()
         # The ledger's log is read with the first commit that is synced, which may be long after the start.
-        kept = {line: count for line, count in held.items() if not line.endswith("ledger.db-wal")}
-        return Counter({line: count for line, count in kept.items() if not line.startswith(PASSING)})
+        relevant = {line: count for line, count in held.items() if not line.endswith("ledger.db-wal")}
+        return Counter({line: count for line, count in relevant.items() if not line.startswith(IGNORED_PREFIXES)})
 
     def _memory_bytes(self, name: str) -> int:
         pid = status.agent_pid(self._lab.node(name))
@@ -61,92 +61,95 @@ class Reckoning:
     def differences(self) -> list[str]:
         """Return a line for each."""
         self._load.finish(END_TIMEOUT_S)
-        differences = [*self._of_jobs(), *self._of_texts()]
+        differences = [*self._check_jobs(), *self._check_texts()]
         if len(differences) > LINES_MAX:
             differences[LINES_MAX:] = [f"and {len(differences) - LINES_MAX} more"]
         self._warm_up()
-        deadline = time.monotonic() + LEFT_TIMEOUT_S
-        while (left := list(self._left())) and time.monotonic() < deadline:
+        deadline = time.monotonic() + CLEANUP_TIMEOUT_S
+        while (leaks := list(self._leaks())) and time.monotonic() < deadline:
             time.sleep(2.0)
-        return [*differences, *left]
+        return [*differences, *leaks]
 
     # --- jobs
 
-    def _of_jobs(self) -> Iterator[str]:
+    def _check_jobs(self) -> Iterator[str]:
         by_id: dict[int, Submission] = {}
         for each in self._load.submissions:
             other = by_id.setdefault(each.id, each)
             if other is not each:
                 yield f"doubled: {each.id} is a {other.kind} of {other.node} and a {each.kind} of {each.node}"
             if not each.excused:
-                yield from self._of_job(each)
+                yield from self._check_job(each)
 
-    def _of_job(self, one: Submission) -> Iterator[str]:
-        asked = NODES[one.id // 1000 % len(NODES)]
-        number, answer = self._load.ask(asked, "GET", f"/v1/jobs/{one.id}")
+    def _check_job(self, submission: Submission) -> Iterator[str]:
+        via_node = NODES[submission.id // 1000 % len(NODES)]
+        number, response = self._load.request(via_node, "GET", f"/v1/jobs/{submission.id}")
         if number != 200:
-            yield f"lost: {one.kind} {one.id} of {one.node}: {number} {answer}"
+            yield f"lost: {submission.kind} {submission.id} of {submission.node}: {number} {response}"
             return
-        ended = {task["state"] for task in answer["tasks"]} & {"succeeded", "failed"}
-        for task in answer["tasks"]:
-            if one.kind == "gang" and ended and task["state"] in ("lost", "cancelled"):
+        ended = {task["state"] for task in response["tasks"]} & {"succeeded", "failed"}
+        for task in response["tasks"]:
+            if submission.kind == "gang" and ended and task["state"] in ("lost", "cancelled"):
                 continue  # a gang does not start again once one of its tasks has ended
-            lines = self._written(one.id, task["index"])
-            troubles = (*self._of_end(one, task, lines), *self._of_attempts(one, lines))
+            lines = self._task_log(submission.id, task["index"])
+            problems = (*self._check_final_state(submission, task, lines), *self._check_attempts(submission, lines))
             yield from (
-                trouble.replace(":", f": {one.kind} {one.id}.{task['index']} of {one.node}", 1) for trouble in troubles
+                problem.replace(":", f": {submission.kind} {submission.id}.{task['index']} of {submission.node}", 1)
+                for problem in problems
             )
 
-    def _written(self, job: int, index: int) -> list[str]:
-        paths = [folder / f"{job}.{index}" for folder in self._load.written]
+    def _task_log(self, job: int, index: int) -> list[str]:
+        paths = [directory / f"{job}.{index}" for directory in self._load.log_dirs]
         return [line for path in paths if path.exists() for line in path.read_text(errors="replace").splitlines()]
 
-    def _of_end(self, one: Submission, task: dict[str, Any], lines: list[str]) -> Iterator[str]:
+    def _check_final_state(self, submission: Submission, task: dict[str, Any], lines: list[str]) -> Iterator[str]:
         state, reason = task["state"], task["reason"]
-        if state == "succeeded" and one.kind != "service":
+        if state == "succeeded" and submission.kind != "service":
             if not any(line.startswith("end ") for line in lines):
                 yield "lost: succeeded without having run"
-        elif one.kind == "greedy" and state == "failed" and "out of memory" in reason:
+        elif submission.kind == "greedy" and state == "failed" and "out of memory" in reason:
             pass  # homes of the released version put a word of theirs before it
-        elif one.kind == "greedy" and state == "lost" and task["attempt"] >= one.body["attempts_max"]:
+        elif submission.kind == "greedy" and state == "lost" and task["attempt"] >= submission.body["attempts_max"]:
             pass  # it has few tries and one node, which may be cut off during the last
-        elif state not in FINAL or (state != "cancelled" and one.kind != "once"):
+        elif state not in FINAL or (state != "cancelled" and submission.kind != "once"):
             yield f"lost: is {state} on {task['node']}: {reason}"
 
-    def _of_attempts(self, one: Submission, lines: list[str]) -> Iterator[str]:
+    def _check_attempts(self, submission: Submission, lines: list[str]) -> Iterator[str]:
         """Some must not be started again, others not while they may still run."""
         starts = sum(line.startswith("start ") for line in lines)
-        if one.kind == "once" and starts > 1 and not one.again:
+        if submission.kind == "once" and starts > 1 and not submission.may_have_rerun:
             yield f"doubled: was started {starts} times"
-        begun = Counter(line.split()[1] for line in lines if line.startswith("start "))
-        if max(begun.values(), default=0) > 1 and not one.again:
-            yield f"doubled: an attempt was started twice: {dict(begun)}"
+        starts_by_attempt = Counter(line.split()[1] for line in lines if line.startswith("start "))
+        if max(starts_by_attempt.values(), default=0) > 1 and not submission.may_have_rerun:
+            yield f"doubled: an attempt was started twice: {dict(starts_by_attempt)}"
         attempts = [int(line.split()[1]) for line in lines]
-        if one.kind == "single" and attempts != sorted(attempts) and not one.again:
+        if submission.kind == "single" and attempts != sorted(attempts) and not submission.may_have_rerun:
             yield f"doubled: ran twice at once, as attempts {attempts}"
 
     # --- whose is what
 
-    def _of_texts(self) -> Iterator[str]:
+    def _check_texts(self) -> Iterator[str]:
         """Each text belongs to one job, and a job's output is its own text."""
         jobs_of: defaultdict[str, set[int]] = defaultdict(set)
-        for path in (path for folder in self._load.written for path in folder.iterdir()):
+        for path in (path for directory in self._load.log_dirs for path in directory.iterdir()):
             for line in path.read_text(errors="replace").splitlines():
                 jobs_of[line.split()[-1]].add(int(path.stem))
         for text, jobs in jobs_of.items():
             if len(jobs) > 1 and text != "first":
                 yield f"doubled: one submission ran as jobs {sorted(jobs)}"
-        for one in self._load.submissions:
-            if not one.excused:
-                _, output = self._load.ask_bytes(one.node, "GET", f"/v1/jobs/{one.id}/logs?limit=4000")
-                if others := set(output.decode(errors="replace").splitlines()[:-1]) - {one.text}:
-                    yield f"somebody else's: the output of {one.kind} {one.id} has {sorted(others)[:3]}"
+        for submission in self._load.submissions:
+            if not submission.excused:
+                _, output = self._load.request_bytes(
+                    submission.node, "GET", f"/v1/jobs/{submission.id}/logs?limit=4000"
+                )
+                if others := set(output.decode(errors="replace").splitlines()[:-1]) - {submission.text}:
+                    yield f"somebody else's: the output of {submission.kind} {submission.id} has {sorted(others)[:3]}"
 
     # --- nodes
 
-    def _left(self) -> Iterator[str]:
+    def _leaks(self) -> Iterator[str]:
         for name in NODES:
-            yield from (f"{name}: {line}" for line in compared(self._before[name], self._holds(name)))
+            yield from (f"{name}: {line}" for line in diff_resources(self._before[name], self._resources(name)))
             grown = self._memory_bytes(name) / self._memory[name]
             if grown > GROWTH_MAX:
                 yield f"{name}: left: its agent has {grown:.1f} times the memory that it had"

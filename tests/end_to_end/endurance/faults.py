@@ -29,7 +29,7 @@ from tests.upgrade.mixed_lab import NODES, MixedLab
 EVERY_S = 12.0
 START_TIMEOUT_S = 90.0
 APPEARS_S = 2.0
-SHAKEN_S = 15.0
+DISTURBED_S = 15.0
 ORPHAN_GRACE_S = 60.0
 DISK = "8G"
 """A file without content: only what is written to the disk takes room."""
@@ -39,17 +39,17 @@ class Faults:
     """Of one lab. One node has a disk of its own, which can be filled. Nodes of the released version only lose their
     agents and links: it breaks promises where more happens, and can't be started by the present lab's commands."""
 
-    def __init__(self, lab: MixedLab, load: Load, chance: random.Random, *, mixed: bool, protected: bool) -> None:
+    def __init__(self, lab: MixedLab, load: Load, rng: random.Random, *, mixed: bool, protected: bool) -> None:
         """`mixed`: nodes change between the releases. `protected`: no job may be lost with its host."""
         self._lab = lab
         self._protected = protected
         self._mixed = mixed
         self._load = load
-        self._chance = chance
-        self._ends: list[tuple[float, int, Callable[[], object]]] = []
-        self._order = count()
-        self._healed_s = -SHAKEN_S
-        self.hit: set[str] = set()
+        self._rng = rng
+        self._repairs: list[tuple[float, int, Callable[[], object]]] = []
+        self._sequence = count()
+        self._healed_s = -DISTURBED_S
+        self.affected: set[str] = set()
         """Nodes that something befalls now."""
         self._next_s = time.monotonic() + EVERY_S
         self._image = Path(lab.node("n1").data).with_name("busybox.tar")
@@ -61,11 +61,11 @@ class Faults:
         self.differences: list[str] = []
         """Agents that ended by themselves, and what they said last; what did not outlive other people's firewalls."""
 
-    def make_ready(self) -> None:
+    def prepare(self) -> None:
         """Change the lab so that all can happen; `close` takes it back, however far this came."""
         self._lab.fofoca.ok("image", "export", "busybox", "-o", self._image)
         for node in self._lab.present:
-            self._end_orphans_soon(node)
+            self._shorten_orphan_grace(node)
         self._small_disk(self._with_disk)
 
     def __str__(self) -> str:
@@ -73,15 +73,15 @@ class Faults:
 
     def step(self, now: float) -> None:
         """End what is due, start what fell, and begin something new now and then."""
-        self._raise_fallen()
-        while self._ends and self._ends[0][0] <= now:
-            heapq.heappop(self._ends)[2]()
-        if now < self._next_s or len(self.hit) >= (1 if self._protected else len(NODES) - 1):
+        self._restart_crashed_agents()
+        while self._repairs and self._repairs[0][0] <= now:
+            heapq.heappop(self._repairs)[2]()
+        if now < self._next_s or len(self.affected) >= (1 if self._protected else len(NODES) - 1):
             return
-        if self._protected and not self._one_may_be_lost():
+        if self._protected and not self._can_lose_host():
             return
-        self._next_s = now + self._chance.expovariate(1 / EVERY_S)
-        node = self._chance.choice([name for name in NODES if name not in self.hit])
+        self._next_s = now + self._rng.expovariate(1 / EVERY_S)
+        node = self._rng.choice([name for name in NODES if name not in self.affected])
         kinds = [self.link] if node == self.spared else [self.agent, self.agent, self.link]
         if self._protected:
             kinds += [self.lost_disk, self.lost_disk, self.host] if node != self.spared else []
@@ -95,49 +95,51 @@ class Faults:
             kinds += [self.firewall]
         if self._lab.present == frozenset(NODES):
             kinds += [self.worker]
-        kind = self._chance.choice(kinds)
-        self.hit.add(node)
+        kind = self._rng.choice(kinds)
+        self.affected.add(node)
         self.counts[kind.__name__.replace("_", " ")] += 1
         kind(node)
 
-    def _raise_fallen(self) -> None:
+    def _restart_crashed_agents(self) -> None:
         for name in NODES:
             node = self._lab.node(name)
-            if name not in self.hit and not status.agent_pid(node) and not _appears(node):
-                said = " | ".join(status.last_log_lines(node))
-                self.differences.append(f"fell: the agent of {name}: {said}")
+            if name not in self.affected and not status.agent_pid(node) and not _agent_appears(node):
+                last_lines = " | ".join(status.last_log_lines(node))
+                self.differences.append(f"fell: the agent of {name}: {last_lines}")
                 self._lab.start(name)
 
     def heal(self) -> None:
         """End everything, and wait until all nodes see each other."""
-        while self._ends:
-            heapq.heappop(self._ends)[2]()
+        while self._repairs:
+            heapq.heappop(self._repairs)[2]()
         self._lab.fofoca("lab", "heal")
-        eventually("all nodes see each other", self._lab.is_whole, START_TIMEOUT_S)
+        eventually("all nodes see each other", self._lab.has_converged, START_TIMEOUT_S)
         if self._mixed:
             self._lab.run_present_on(frozenset(NODES))
 
-    def _after(self, node: str, end: Callable[[], object], longest_s: float = 20.0) -> None:
+    def _schedule_repair(self, node: str, repair: Callable[[], object], longest_s: float = 20.0) -> None:
         """Undo it after a while; then the node may be hit again."""
 
-        def over() -> None:
-            end()
-            self.hit.discard(node)
+        def finish() -> None:
+            repair()
+            self.affected.discard(node)
             self._healed_s = time.monotonic()
 
-        heapq.heappush(self._ends, (time.monotonic() + self._chance.uniform(0.0, longest_s), next(self._order), over))
+        heapq.heappush(
+            self._repairs, (time.monotonic() + self._rng.uniform(0.0, longest_s), next(self._sequence), finish)
+        )
 
     # --- the faults
 
     def agent(self, node: str) -> None:
         """kill -9; containers run on."""
         self._lab.fofoca("lab", "kill", node)
-        self._after(node, lambda: self._lab.start(node))
+        self._schedule_repair(node, lambda: self._lab.start(node))
 
     def host(self, node: str) -> None:
         """The plug is pulled; the disk stays."""
         self._lab.fofoca("lab", "kill", node, "--host")
-        self._after(node, lambda: self._lab.start(node))
+        self._schedule_repair(node, lambda: self._lab.start(node))
 
     def worker(self, node: str) -> None:
         """A worker of a range is killed in the middle of its work; sometimes its agent, too."""
@@ -149,16 +151,16 @@ class Faults:
             self.counts["workers killed"] += 1
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        if node != self.spared and self._chance.random() < 0.5:
+        if node != self.spared and self._rng.random() < 0.5:
             self.agent(node)
         else:
-            self._after(node, lambda: None, longest_s=0.0)
+            self._schedule_repair(node, lambda: None, longest_s=0.0)
 
     def link(self, node: str) -> None:
         """Nobody else reaches it, or one other node does not."""
         others = [name for name in NODES if name != node]
-        self._lab.fofoca("lab", "cut", node, *([] if self._chance.random() < 0.5 else others[:1]))
-        self._after(node, lambda: self._lab.fofoca("lab", "heal"))
+        self._lab.fofoca("lab", "cut", node, *([] if self._rng.random() < 0.5 else others[:1]))
+        self._schedule_repair(node, lambda: self._lab.fofoca("lab", "heal"))
 
     def lost_directory(self, node: str) -> None:
         """The host dies and comes back with an empty disk; later, maybe, with the one it had."""
@@ -166,57 +168,57 @@ class Faults:
         data, number, former = Path(self._lab.node(node).data), next(self._directories), self._load.directories[node]
         aside = data.with_name(f"{node}.{number}")
         _move(data, aside)
-        self._load.moved(node, number)
+        self._load.record_directory_change(node, number)
         self._lab.start(node)
-        returns = self._chance.random() < 0.5
+        returns = self._rng.random() < 0.5
         if not returns:
             shutil.rmtree(aside)
 
-        def end() -> None:
+        def repair() -> None:
             if returns:
                 self._lab.fofoca("lab", "kill", node, "--host")
                 _empty(data)
                 _move(aside, data)
-                self._load.moved(node, former)
+                self._load.record_directory_change(node, former)
                 self._lab.start(node)
             else:
                 self._lab.fofoca("image", "import", "busybox", self._image)
 
-        self._after(node, end, longest_s=40.0)
+        self._schedule_repair(node, repair, longest_s=40.0)
 
     def lost_disk(self, node: str) -> None:
         """The host is gone with all that it had; a while later another one has its name."""
         self._lab.fofoca("lab", "kill", node, "--host")
         _empty(Path(self._lab.node(node).data))
 
-        def end() -> None:
+        def repair() -> None:
             self._lab.start(node)
             self._lab.fofoca("image", "import", "busybox", self._image)
 
-        self._after(node, end, longest_s=60.0)
+        self._schedule_repair(node, repair, longest_s=60.0)
 
-    def _one_may_be_lost(self) -> bool:
+    def _can_lose_host(self) -> bool:
         """Whether the cluster says that it could lose another host without losing a job."""
-        said = self._lab.fofoca("cluster", "--json")
-        return said.code == 0 and json.loads(said.out)["hosts_that_may_be_lost"] > 0
+        result = self._lab.fofoca("cluster", "--json")
+        return result.code == 0 and json.loads(result.out)["hosts_that_may_be_lost"] > 0
 
     def old_ledger(self, node: str) -> None:
         """An operator restores a backup."""
-        place = self._lab.node(node)
-        backup = Path(place.data).with_name(f"{node}.backup")
+        lab_node = self._lab.node(node)
+        backup = Path(lab_node.data).with_name(f"{node}.backup")
         backup.unlink(missing_ok=True)
         known = len(self._load.submissions)
-        made = self._lab.fofoca("node", "backup", backup, "--node-api", f"unix://{place.api_socket}")
+        made = self._lab.fofoca("node", "backup", backup, "--node-api", f"unix://{lab_node.api_socket}")
 
         def restore() -> None:
             if made.code == 0:
                 self._lab.fofoca("lab", "kill", node)
                 eventually("the agent is gone", lambda: not status.agent_pid(self._lab.node(node)))
-                self._lab.fofoca.ok("node", "restore", backup, "--config", place.config)
-                self._load.went_back(node, known)
+                self._lab.fofoca.ok("node", "restore", backup, "--config", lab_node.config)
+                self._load.record_restore(node, known)
                 self._lab.start(node)
 
-        self._after(node, restore)
+        self._schedule_repair(node, restore)
 
     def full_disk(self, node: str) -> None:
         """To the last byte."""
@@ -227,37 +229,41 @@ class Faults:
         with filler.open("ab") as file, suppress(OSError):
             while True:
                 file.write(bytes(1 << 16))
-        self._after(node, lambda: filler.unlink())
+        self._schedule_repair(node, lambda: filler.unlink())
 
     def firewall(self, node: str) -> None:
         """Somebody loads their own, and the agent's rules are gone."""
         before, others = Firewall(self._lab, self._load, node), self.counts.total()
-        alone, shaken = self.hit == {node}, time.monotonic() < self._healed_s + SHAKEN_S
+        alone, recently_disturbed = self.affected == {node}, time.monotonic() < self._healed_s + DISTURBED_S
 
-        def look() -> None:
-            self.differences += before.differences(alone=alone and self.counts.total() == others, shaken=shaken)
+        def verify() -> None:
+            self.differences += before.differences(
+                alone=alone and self.counts.total() == others, recently_disturbed=recently_disturbed
+            )
 
-        self._after(node, look)
+        self._schedule_repair(node, verify)
 
     def release(self, node: str) -> None:
         """A node is upgraded, or goes back to the released version, as docs/upgrading.md has it."""
         if node not in self._lab.present:
             self._lab.change_release(node)
-            self._after(node, lambda: None)
+            self._schedule_repair(node, lambda: None)
             return
         at = ("--node-api", self._lab.url(node))
         self._lab.fofoca.ok("cordon", node, *at)
 
         def go_back() -> None:
-            eventually("what only the present version can run has ended", lambda: not self._load.accounts_on(node), 60)
+            eventually(
+                "what only the present version can run has ended", lambda: not self._load.has_account_tasks_on(node), 60
+            )
             self._lab.change_release(node)
             eventually("it takes tasks again", lambda: self._lab.fofoca("uncordon", node, *at).code == 0, 60)
 
-        self._after(node, go_back)
+        self._schedule_repair(node, go_back)
 
     # --- what is made ready
 
-    def _end_orphans_soon(self, node: str) -> None:
+    def _shorten_orphan_grace(self, node: str) -> None:
         """What a lost home had running elsewhere is to be over before the reckoning."""
         config = Path(self._lab.node(node).config)
         config.write_text(
@@ -282,7 +288,7 @@ class Faults:
         data.chmod(0o711)
         _move(large, data)
         self._lab.start(node)
-        eventually("all nodes see each other", self._lab.is_whole, START_TIMEOUT_S)
+        eventually("all nodes see each other", self._lab.has_converged, START_TIMEOUT_S)
 
     def close(self) -> None:
         """Give the disk back."""
@@ -297,7 +303,7 @@ def _processes_with(words: bytes) -> Iterator[int]:
                 yield int(path.parent.name)
 
 
-def _appears(node: LabNode) -> bool:
+def _agent_appears(node: LabNode) -> bool:
     """Whether an agent that is not there is only just being started."""
     deadline = time.monotonic() + APPEARS_S
     while not status.agent_pid(node) and time.monotonic() < deadline:
@@ -318,8 +324,8 @@ def _move(source: Path, target: Path) -> None:
     source.mkdir(mode=0o711)
 
 
-def _empty(folder: Path) -> None:
-    for entry in folder.iterdir():
+def _empty(directory: Path) -> None:
+    for entry in directory.iterdir():
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)
         else:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from tests.end_to_end.endurance.load import OK, Load
 from tests.upgrade.mixed_lab import MixedLab
 
-BACK_S = 10.0
+RESTORE_TIMEOUT_S = 10.0
 STEADY = ("batch", "talking", "array", "service", "published")
 """Nothing but their own end, or a fault, ends these attempts."""
 Rules = Counter[str]
@@ -28,41 +28,43 @@ class Firewall:
         self._lab = lab
         self._load = load
         self._node = node
-        self._rules = self._hooked()
+        self._rules = self._base_chain_rules()
         self._attempts = self._running()
         self._flushed_s = time.monotonic()
         lab.fofoca.ok("lab", "exec", node, "--", "nft", "flush", "ruleset")
 
-    def differences(self, *, alone: bool, shaken: bool) -> Iterator[str]:
+    def differences(self, *, alone: bool, recently_disturbed: bool) -> Iterator[str]:
         """Return what has not come back by now, or in ten seconds since.
 
         `alone`: nothing else befell the cluster meanwhile. `shaken`: something had just before, so that homes may still
         have been about to give the node up.
         """
-        while missing := self._rules - self._hooked():
-            if time.monotonic() > self._flushed_s + BACK_S:
-                yield f"rules of {self._node} are not back within {BACK_S:g} s: {', '.join(sorted(missing))}"
+        while missing := self._rules - self._base_chain_rules():
+            if time.monotonic() > self._flushed_s + RESTORE_TIMEOUT_S:
+                yield f"rules of {self._node} are not back within {RESTORE_TIMEOUT_S:g} s: {', '.join(sorted(missing))}"
                 break
             time.sleep(0.5)
         for (job, index), attempt in self._attempts.items() if alone else ():
-            status, told = self._load.ask(self._node, "GET", f"/v1/jobs/{job}?tasks={index}")
-            now = next((each for each in told.get("tasks", ()) if each["index"] == index), None)
+            status, document = self._load.request(self._node, "GET", f"/v1/jobs/{job}?tasks={index}")
+            now = next((each for each in document.get("tasks", ()) if each["index"] == index), None)
             if status == OK and now is not None and now["attempt"] > attempt:
-                why = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
-                reserved = why.startswith(f"{self._node} is reserved")  # by reservations.py, which has its own clock
-                if not reserved and not (shaken and why == f"{self._node} is lost"):
-                    yield f"task {job}.{index} of {self._node} lost attempt {attempt} by a flush of rules: {why}"
+                reason = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
+                reserved = reason.startswith(f"{self._node} is reserved")  # by reservations.py, which has its own clock
+                if not reserved and not (recently_disturbed and reason == f"{self._node} is lost"):
+                    yield f"task {job}.{index} of {self._node} lost attempt {attempt} by a flush of rules: {reason}"
 
-    def _hooked(self) -> Rules:
+    def _base_chain_rules(self) -> Rules:
         """Count the rules of each chain that packets come to by themselves."""
         listed = self._lab.fofoca("lab", "exec", self._node, "--", "nft", "-j", "list", "ruleset")
         entries = json.loads(listed.out)["nftables"] if listed.code == 0 else []
         chains = [each["chain"] for each in entries if "hook" in each.get("chain", ())]
-        rules = Counter(_place(each["rule"], "chain") for each in entries if "rule" in each)
-        return Counter({place: max(1, rules[place]) for place in (_place(chain, "name") for chain in chains)})
+        rules = Counter(_chain_key(each["rule"], "chain") for each in entries if "rule" in each)
+        return Counter(
+            {chain_key: max(1, rules[chain_key]) for chain_key in (_chain_key(chain, "name") for chain in chains)}
+        )
 
     def _running(self) -> Attempts:
-        status, jobs = self._load.ask(self._node, "GET", "/v1/jobs?state=running&tasks=live")
+        status, jobs = self._load.request(self._node, "GET", "/v1/jobs?state=running&tasks=live")
         return {
             (job["id"], task["index"]): task["attempt"]
             for job in (jobs if status == OK else ())
@@ -72,5 +74,5 @@ class Firewall:
         }
 
 
-def _place(entry: dict[str, str], name: str) -> str:
+def _chain_key(entry: dict[str, str], name: str) -> str:
     return f"{entry['family']} {entry['table']} {entry[name]}"

@@ -22,9 +22,9 @@ from typing import Any
 from tests.end_to_end.slurm.accounts import User
 from tests.upgrade.mixed_lab import NODES, MixedLab
 
-FOLDER = "endurance"
-OF_ANA = f"ana/{FOLDER}"
-ANSWER_S = 20.0
+DIRECTORY = "endurance"
+ANA_DIRECTORY = f"ana/{DIRECTORY}"
+RESPONSE_TIMEOUT_S = 20.0
 OK, REFUSED = 200, 400
 """From this status on there is an answer, but no job."""
 TRIES = 100
@@ -68,10 +68,10 @@ greedy ones take more memory than they ask for, and together more than a node ha
 they may promise. These go to the one node that is always of the present version, for the released one lets them hurt
 others.
 """
-OF_ACCOUNTS = ("plain", "slurm")
+HOST_ACCOUNT_KINDS = ("plain", "slurm")
 NUMBER = re.compile(r"[0-9]+")
 """What refusals for one reason differ in."""
-LASTS_MAX = {"single": 40, "once": 20, "crowd": 100, "short": 0}
+DURATION_MAX = {"single": 40, "once": 20, "crowd": 100, "short": 0}
 """Half seconds; 8 for others."""
 SERVICES_MAX = 3
 
@@ -91,14 +91,14 @@ class Submission:
     id: int = 0
     directory: int = 0
     excused: str = ""
-    again: bool = False
+    may_have_rerun: bool = False
 
 
 class SocketConnection(http.client.HTTPConnection):
     """To an agent's socket, which is there whichever version made the lab."""
 
     def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=ANSWER_S)
+        super().__init__("localhost", timeout=RESPONSE_TIMEOUT_S)
         self._path = path
 
     def connect(self) -> None:
@@ -111,56 +111,58 @@ class SocketConnection(http.client.HTTPConnection):
 class Load:
     """What is submitted, and to whom."""
 
-    def __init__(self, lab: MixedLab, user: User, chance: random.Random) -> None:
+    def __init__(self, lab: MixedLab, user: User, rng: random.Random) -> None:
         self.lab = lab
         self._user = user
-        self._chance = chance
+        self._rng = rng
         # A lab that was made by the released version has nothing for accounts of its hosts.
-        self._kinds = [kind for kind in KINDS if kind not in (*OF_ACCOUNTS, "short") or lab.present == frozenset(NODES)]
+        self._kinds = [
+            kind for kind in KINDS if kind not in (*HOST_ACCOUNT_KINDS, "short") or lab.present == frozenset(NODES)
+        ]
         self.submissions: list[Submission] = []
         self._unanswered: list[Submission] = []
         self.directories: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
-        self.answers_s: defaultdict[str, list[float]] = defaultdict(list)
+        self.latencies_s: defaultdict[str, list[float]] = defaultdict(list)
         """How long each node took to take a job, since somebody looked."""
-        self._shared = Path(lab.node("n1").data).with_name("homes") / OF_ANA
+        self._shared = Path(lab.node("n1").data).with_name("homes") / ANA_DIRECTORY
         self._shared.mkdir(parents=True, exist_ok=True)
         self._shared.chmod(0o777)
-        own = user.home / FOLDER
-        own.mkdir()
-        shutil.chown(own, user.name)
-        self.written = (self._shared, own)
+        user_dir = user.home / DIRECTORY
+        user_dir.mkdir()
+        shutil.chown(user_dir, user.name)
+        self.log_dirs = (self._shared, user_dir)
 
     def __str__(self) -> str:
         kinds = Counter(each.kind for each in self.submissions)
         counted = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
-        refused = "".join(f"; {count} refused: {why}" for why, count in self.refused.items())
+        refused = "".join(f"; {count} refused: {reason}" for reason, count in self.refused.items())
         return f"{len(self.submissions)} jobs ({counted}), {len(self._unanswered)} without an answer{refused}"
 
     # --- what clients do
 
     def step(self) -> None:
         """Submit something, or ask again; end a service when there are many."""
-        if self._unanswered and self._chance.random() < 0.5:
+        if self._unanswered and self._rng.random() < 0.5:
             self._send(self._unanswered.pop(0))
             return
-        kind = self._chance.choice(self._kinds)
-        node = "n1" if kind in OF_ACCOUNTS else self._chance.choice([node.name for node in self.lab.lab.nodes])
+        kind = self._rng.choice(self._kinds)
+        node = "n1" if kind in HOST_ACCOUNT_KINDS else self._rng.choice([node.name for node in self.lab.lab.nodes])
         self.submit(kind, node)
         services = [each for each in self.submissions if each.kind == "service" and not each.excused]
         if len(services) > SERVICES_MAX:
-            self._cancel(self._chance.choice(services))
+            self._cancel(self._rng.choice(services))
 
     def submit(self, kind: str, node: str) -> None:
-        text = f"text-{self._chance.getrandbits(48):012x}"
+        text = f"text-{self._rng.getrandbits(48):012x}"
         self._send(Submission(kind, text, node, self._body(kind, text)))
 
-    def _body(self, kind: str, text: str, lasts: int | None = None) -> dict[str, Any]:
+    def _body(self, kind: str, text: str, duration: int | None = None) -> dict[str, Any]:
         options = {**KINDS[kind]}
-        if lasts is None:
-            lasts = 1_000_000 if kind == "service" else self._chance.randint(0, LASTS_MAX.get(kind, 8))
-        env = {"TEXT": text, "SHARED": str(self._shared), "LASTS": str(lasts), **options.pop("env", {})}
-        volume = {"name": "homes", "folder": OF_ANA, "target": str(self._shared)}
+        if duration is None:
+            duration = 1_000_000 if kind == "service" else self._rng.randint(0, DURATION_MAX.get(kind, 8))
+        env = {"TEXT": text, "SHARED": str(self._shared), "LASTS": str(duration), **options.pop("env", {})}
+        volume = {"name": "homes", "folder": ANA_DIRECTORY, "target": str(self._shared)}
         return {
             "name": kind,
             "argv": ["sh", "-c", SCRIPT],
@@ -173,94 +175,105 @@ class Load:
             "files": {"volumes": [volume], **options.get("files", {})},
         }
 
-    def _send(self, one: Submission) -> None:
-        one.directory = self.directories[one.node]
-        if one.kind in OF_ACCOUNTS:
-            self._send_as_account(one)
+    def _send(self, submission: Submission) -> None:
+        submission.directory = self.directories[submission.node]
+        if submission.kind in HOST_ACCOUNT_KINDS:
+            self._send_as_account(submission)
             return
-        began_s = time.monotonic()
-        status, answer = self.ask(one.node, "POST", "/v1/jobs", one.body, key=one.text)
+        started_s = time.monotonic()
+        status, response = self.request(submission.node, "POST", "/v1/jobs", submission.body, key=submission.text)
         if 0 < status < REFUSED:
-            self.answers_s[one.node].append(time.monotonic() - began_s)
+            self.latencies_s[submission.node].append(time.monotonic() - started_s)
         if not status:
-            self._unanswered.append(one)
+            self._unanswered.append(submission)
         elif status >= REFUSED:
-            self.refused[NUMBER.sub("N", str(answer.get("detail") or answer))] += 1
+            self.refused[NUMBER.sub("N", str(response.get("detail") or response))] += 1
         else:
-            one.id = int(answer["id"])
-            self.submissions.append(one)
+            submission.id = int(response["id"])
+            self.submissions.append(submission)
 
-    def _send_as_account(self, one: Submission) -> None:
+    def _send_as_account(self, submission: Submission) -> None:
         """By the command line, for the kernel tells who types it. It has no key, so it is not asked again."""
-        env = {**one.body["env"], "SHARED": str(self.written[1])}
-        if one.kind == "slurm":
+        env = {**submission.body["env"], "SHARED": str(self.log_dirs[1])}
+        if submission.kind == "slurm":
             variables = "\n".join(f"export {name}={value}" for name, value in env.items())
             self._user.write("endurance.sh", f"#!/bin/sh\n{variables}\n{SCRIPT}")
             ran = self._user.shell("sbatch --parsable --mem=32M --requeue -J slurm -o /dev/null endurance.sh")
         else:
             words = [word for name, value in env.items() for word in ("--env", f"{name}={value}")]
-            small = ("--image", "host", "--cpu", "20m", "--memory", "32M", "--attempts", TRIES, "--name", one.kind)
+            small = (
+                "--image",
+                "host",
+                "--cpu",
+                "20m",
+                "--memory",
+                "32M",
+                "--attempts",
+                TRIES,
+                "--name",
+                submission.kind,
+            )
             ran = self._user("submit", *small, *words, "--", "sh", "-c", SCRIPT)
         if ran.code == 0:
-            one.id = int(ran.out)
-            self.submissions.append(one)
+            submission.id = int(ran.out)
+            self.submissions.append(submission)
         else:
             self.refused[NUMBER.sub("N", ran.err.strip())] += 1
 
-    def _cancel(self, one: Submission) -> None:
-        if self.ask(one.node, "DELETE", f"/v1/jobs/{one.id}")[0]:
-            one.excused = "cancelled"
+    def _cancel(self, submission: Submission) -> None:
+        if self.request(submission.node, "DELETE", f"/v1/jobs/{submission.id}")[0]:
+            submission.excused = "cancelled"
 
-    def accounts_on(self, node: str) -> bool:
+    def has_account_tasks_on(self, node: str) -> bool:
         """Whether anything of an account of the hosts runs on a node, as far as any home says."""
-        status, jobs = self.ask("n1", "GET", "/v1/jobs?state=pending,running&tasks=live")
-        running = [task.get("node") for job in jobs if job["name"] in OF_ACCOUNTS for task in job["listed"]]
+        status, jobs = self.request("n1", "GET", "/v1/jobs?state=pending,running&tasks=live")
+        running = [task.get("node") for job in jobs if job["name"] in HOST_ACCOUNT_KINDS for task in job["listed"]]
         return status != OK or node in running
 
     def submit_now(self, kind: str, node: str) -> int:
         """Submit a short job that runs on this node; return its id."""
-        body = {**self._body(kind, "first", lasts=1), "constraints": [f"node={node}"]}
-        status, answer = self.ask(node, "POST", "/v1/jobs", body)
-        assert 0 < status < REFUSED, answer
-        return int(answer["id"])
+        body = {**self._body(kind, "first", duration=1), "constraints": [f"node={node}"]}
+        status, response = self.request(node, "POST", "/v1/jobs", body)
+        assert 0 < status < REFUSED, response
+        return int(response["id"])
 
     def finish(self, timeout_s: float) -> None:
         """Get all answers, cancel what would run for ever, and wait until everything has ended."""
         unanswered, self._unanswered = self._unanswered, []
-        for one in unanswered:
-            self._send(one)
+        for submission in unanswered:
+            self._send(submission)
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            live = [job for job in self.ask("n1", "GET", "/v1/jobs")[1] if job["state"] in ("pending", "running")]
+            live = [job for job in self.request("n1", "GET", "/v1/jobs")[1] if job["state"] in ("pending", "running")]
             if not live:
                 return
             for job in live:
                 if job["name"] == "service":
-                    self.ask("n1", "DELETE", f"/v1/jobs/{job['id']}")
+                    self.request("n1", "DELETE", f"/v1/jobs/{job['id']}")
             time.sleep(1.0)
 
     # --- asking
 
-    def ask(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, Any]:
+    def request(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, Any]:
         """Return status and answer; 0 where none came."""
-        status, answer = self.ask_bytes(node, method, path, body, key)
-        return status, json.loads(answer or b"{}")
+        status, response = self.request_bytes(node, method, path, body, key)
+        return status, json.loads(response or b"{}")
 
-    def ask_bytes(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, bytes]:
+    def request_bytes(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, bytes]:
         """The same for an answer that is no JSON. Jobs are ana's; an administrator looks at them."""
         token = self.lab.ana if method == "POST" else self.lab.lab.token
         headers = {"authorization": f"Bearer {token}", **({"idempotency-key": key} if key else {})}
         with closing(SocketConnection(self.lab.node(node).api_socket)) as connection:
             try:
                 connection.request(method, path, None if body is None else json.dumps(body), headers)
-                answer = connection.getresponse()
-                return answer.status, answer.read()
+                response = connection.getresponse()
+                return response.status, response.read()
             except (OSError, http.client.HTTPException):
                 return 0, b""
 
     # --- what a home loses
 
-    def moved(self, node: str, directory: int) -> None:
+    def record_directory_change(self, node: str, directory: int) -> None:
         """A home goes on with another data directory: it has the jobs that were taken with that one."""
         self.directories[node] = directory
         for each in self.submissions:
@@ -269,10 +282,10 @@ class Load:
             elif each.node == node and each.excused == OTHER_DIRECTORY:
                 each.excused = ""
 
-    def went_back(self, node: str, known: int) -> None:
+    def record_restore(self, node: str, known: int) -> None:
         """A home has a backup again, made when there were so many submissions."""
         for number, each in enumerate(self.submissions):
             if each.node == node and each.directory == self.directories[node]:
-                each.again = True
+                each.may_have_rerun = True
                 if number >= known:
                     each.excused = each.excused or "it was taken after the backup that its home went back to"

@@ -21,17 +21,17 @@ STARTS_S_MAX = 30.0
 MONTH_S = 30 * 86_400.0
 DAY_S = 86_400.0
 NEXT_MONTH, NOW = "next-month", "now"
-ENDED = ("succeeded", "failed", "cancelled", "lost")
+FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
-class Windows:
+class Reservations:
     """Of one lab. They are for eve, who has no jobs."""
 
-    def __init__(self, lab: MixedLab, load: Load, chance: random.Random) -> None:
+    def __init__(self, lab: MixedLab, load: Load, rng: random.Random) -> None:
         self._lab = lab
         self._load = load
-        self._chance = chance
-        self._set: set[str] = set()
+        self._rng = rng
+        self._active: set[str] = set()
         self._next_s = 0.0
         self.counts: Counter[str] = Counter()
 
@@ -42,47 +42,47 @@ class Windows:
         """Make or remove one, now and then."""
         if now < self._next_s:
             return
-        self._next_s = now + self._chance.expovariate(1 / EVERY_S)
-        name = self._chance.choice((NEXT_MONTH, NOW))
-        node = self._chance.choice(sorted(self._lab.present))
-        if name in self._set:
+        self._next_s = now + self._rng.expovariate(1 / EVERY_S)
+        name = self._rng.choice((NEXT_MONTH, NOW))
+        node = self._rng.choice(sorted(self._lab.present))
+        if name in self._active:
             self._remove(name, node)
         else:
-            self._make(name, node, [self._chance.choice(NODES)] if name == NOW else NODES)
+            self._create(name, node, [self._rng.choice(NODES)] if name == NOW else NODES)
 
-    def _make(self, name: str, node: str, nodes: Any) -> None:
-        start_s, lasts_s = (time.time(), NOW_S) if name == NOW else (time.time() + MONTH_S, DAY_S)
-        body = {"nodes": list(nodes), "users": ["eve"], "start_unix_s": start_s, "end_unix_s": start_s + lasts_s}
-        status, answer = self._load.ask(node, "PUT", f"/v1/settings/reservation/{name}", body)
+    def _create(self, name: str, node: str, nodes: Any) -> None:
+        start_s, duration_s = (time.time(), NOW_S) if name == NOW else (time.time() + MONTH_S, DAY_S)
+        body = {"nodes": list(nodes), "users": ["eve"], "start_unix_s": start_s, "end_unix_s": start_s + duration_s}
+        status, response = self._load.request(node, "PUT", f"/v1/settings/reservation/{name}", body)
         if 0 < status < REFUSED:
-            self._set.add(name)
+            self._active.add(name)
             self.counts[f"reservations {name}"] += 1
         elif status:
-            self._load.refused[str(answer.get("detail") or answer)] += 1
+            self._load.refused[str(response.get("detail") or response)] += 1
 
     def _remove(self, name: str, node: str) -> None:
-        status, _ = self._load.ask(node, "DELETE", f"/v1/settings/reservation/{name}")
+        status, _ = self._load.request(node, "DELETE", f"/v1/settings/reservation/{name}")
         if status:
-            self._set.discard(name)
+            self._active.discard(name)
 
     def differences(self) -> Iterator[str]:
         """Once all is healed: with a window next month, jobs start on every node as without one. It stays for what
         services have to do then."""
         home = min(self._lab.present)
         self._remove(NOW, home)
-        self._make(NEXT_MONTH, home, NODES)
+        self._create(NEXT_MONTH, home, NODES)
         jobs = {node: self._load.submit_now("batch", node) for node in NODES}
         deadline_s = time.monotonic() + STARTS_S_MAX
         for node, job in jobs.items():
-            while (state := self._state(node, job)) not in ENDED and time.monotonic() < deadline_s:
+            while (state := self._state(node, job)) not in FINAL and time.monotonic() < deadline_s:
                 time.sleep(0.5)
             if state != "succeeded":
-                why = self._load.ask(node, "GET", f"/v1/jobs/{job}/explain")[1]
-                yield f"held up: {job} for {node} is {state} while nodes are reserved next month: {why}"
+                explanation = self._load.request(node, "GET", f"/v1/jobs/{job}/explain")[1]
+                yield f"held up: {job} for {node} is {state} while nodes are reserved next month: {explanation}"
                 self._remove(NEXT_MONTH, home)
 
     def _state(self, node: str, job: int) -> str:
-        return str(self._load.ask(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
+        return str(self._load.request(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
 
     def close(self) -> None:
         """Remove all."""

@@ -32,8 +32,8 @@ SAMPLES_MIN = 8
 class Limit:
     """`times` what it was, and so much more; `for_each_job`: of those that were taken meanwhile and are remembered."""
 
-    times: float
-    more: float
+    factor: float
+    margin: float
     for_each_job: float = 0.0
 
 
@@ -60,7 +60,7 @@ class Samples:
         self._lab = lab
         self._load = load
         self._next_s = 0.0
-        self._taken: dict[str, list[Sample]] = {name: [] for name in NODES}
+        self._samples: dict[str, list[Sample]] = {name: [] for name in NODES}
 
     def step(self, now: float) -> None:
         """Look at every node whose present agent has run for a while, now and then."""
@@ -71,45 +71,45 @@ class Samples:
             if _age_s(status.agent_pid(self._lab.node(name))) < SETTLED_S:
                 continue
             with suppress(OSError, StopIteration):
-                values = self._look(name)
-                self._taken[name].append(Sample(len(self._load.submissions), values))
+                values = self._measure(name)
+                self._samples[name].append(Sample(len(self._load.submissions), values))
 
-    def _look(self, name: str) -> dict[str, float]:
+    def _measure(self, name: str) -> dict[str, float]:
         node = self._lab.node(name)
         process = Path(f"/proc/{status.agent_pid(node)}")
-        answers_s, self._load.answers_s[name] = self._load.answers_s[name], []
+        latencies_s, self._load.latencies_s[name] = self._load.latencies_s[name], []
         return {
             "memory (MiB)": int((process / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20,
             "descriptors": len(os.listdir(process / "fd")),
             "disk (MiB)": sum(map(_disk_bytes, files_below(Path(node.data)))) / 2**20,
-            **({"answers (ms)": 1000 * median(answers_s)} if answers_s else {}),
+            **({"answers (ms)": 1000 * median(latencies_s)} if latencies_s else {}),
         }
 
     def differences(self) -> Iterator[str]:
         """Return a line for each measure that grew beyond its limit."""
-        for name, measure, before, after, allowed in self._compared():
+        for name, metric, before, after, allowed in self._compared():
             if after > allowed:
-                yield f"{name}: grew: {measure} from {before:.0f} to {after:.0f}; at most {allowed:.0f} is flat"
+                yield f"{name}: grew: {metric} from {before:.0f} to {after:.0f}; at most {allowed:.0f} is flat"
 
     def __str__(self) -> str:
         compared = self._compared()
-        grown = [f"{name} {measure} {before:.0f} to {after:.0f}" for name, measure, before, after, _ in compared]
+        grown = [f"{name} {metric} {before:.0f} to {after:.0f}" for name, metric, before, after, _ in compared]
         return "; ".join(grown) or "too short to compare"
 
     def _compared(self) -> Iterator[tuple[str, str, float, float, float]]:
         """Node, measure, its value in the second quarter and in the last, and how much it may be by then."""
-        for name, taken in self._taken.items():
-            quarter = len(taken) // 4
-            if len(taken) < SAMPLES_MIN:
+        for name, samples in self._samples.items():
+            quarter = len(samples) // 4
+            if len(samples) < SAMPLES_MIN:
                 continue
-            parts = taken[quarter : 2 * quarter], taken[-quarter:]
+            parts = samples[quarter : 2 * quarter], samples[-quarter:]
             jobs = parts[1][-1].jobs - parts[0][0].jobs
-            for measure, limit in LIMITS.items():
-                choose = median if measure.startswith("answers") else min
-                values = [[each.values[measure] for each in part if measure in each.values] for part in parts]
+            for metric, limit in LIMITS.items():
+                choose = median if metric.startswith("answers") else min
+                values = [[each.values[metric] for each in part if metric in each.values] for part in parts]
                 if all(values):
                     before, after = map(choose, values)
-                    yield name, measure, before, after, limit.times * before + limit.more + limit.for_each_job * jobs
+                    yield name, metric, before, after, limit.factor * before + limit.margin + limit.for_each_job * jobs
 
 
 def _age_s(pid: int) -> float:

@@ -30,18 +30,18 @@ SERVE = "mkdir /tmp/www; hostname >/tmp/www/index.html; exec httpd -f -p 8080 -h
 BROKEN = "echo this version cannot run; exit 3"
 
 
-class Standing:
+class ServiceLoad:
     """Of one lab, owned by ana like all else."""
 
-    def __init__(self, lab: MixedLab, load: Load, chance: random.Random) -> None:
+    def __init__(self, lab: MixedLab, load: Load, rng: random.Random) -> None:
         self._lab = lab
         self._load = load
-        self._chance = chance
-        self._taken: set[str] = set()
+        self._rng = rng
+        self._accepted: set[str] = set()
         self._next_s = 0.0
         self._visitor: subprocess.Popen[str] | None = None
         """Asks for a site meanwhile: doors hold requests while a node is away."""
-        self._doors = [f"10.78.0.{number}:8650" for number in range(1, len(NODES) + 1)]
+        self._gateways = [f"10.78.0.{number}:8650" for number in range(1, len(NODES) + 1)]
         self.counts: Counter[str] = Counter()
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ class Standing:
     def warm_up(self) -> None:
         """One of each on every node, and gone again, so that what is made once is there."""
         self._deploy("web", replicas=len(NODES))
-        eventually("the service stands", lambda: self._is_well("web"), SETTLE_TIMEOUT_S)
+        eventually("the service stands", lambda: self._is_healthy("web"), SETTLE_TIMEOUT_S)
         for site in SITES:
             eventually("the site answers", lambda: self._visit(site) == {"200"}, SETTLE_TIMEOUT_S)  # noqa: B023
         self._remove()
@@ -63,26 +63,26 @@ class Standing:
             self._visitor = None
         if now < self._next_s:
             return
-        self._next_s = now + self._chance.expovariate(1 / EVERY_S)
-        if self._visitor is None and self._chance.random() < 0.4:
-            self._visitor = self._lab.fofoca.start(*self._asking(self._chance.choice(SITES)))
+        self._next_s = now + self._rng.expovariate(1 / EVERY_S)
+        if self._visitor is None and self._rng.random() < 0.4:
+            self._visitor = self._lab.fofoca.start(*self._visit_command(self._rng.choice(SITES)))
             return
-        replicas, broken = self._chance.randint(1, REPLICAS_MAX), self._chance.random() < 0.2
-        taken = self._deploy(self._chance.choice(SERVICES), replicas, BROKEN if broken else SERVE)
-        self.counts["versions" if taken else "versions not taken"] += 1
+        replicas, broken = self._rng.randint(1, REPLICAS_MAX), self._rng.random() < 0.2
+        accepted = self._deploy(self._rng.choice(SERVICES), replicas, BROKEN if broken else SERVE)
+        self.counts["versions" if accepted else "versions not taken"] += 1
 
     def differences(self) -> Iterator[str]:
         """Once all is healed: what was taken is known, rolls once more, and answers; then all of it is removed."""
         if self._visitor is not None:
             stop(self._visitor)
-        for name in sorted(self._taken):
-            if (answer := self._ask("GET", name))[0] >= REFUSED:
-                yield f"lost: service {name}: {answer}"
+        for name in sorted(self._accepted):
+            if (response := self._request("GET", name))[0] >= REFUSED:
+                yield f"lost: service {name}: {response}"
             eventually(f"{name} is taken", lambda: self._deploy(name, REPLICAS_MAX), SETTLE_TIMEOUT_S)  # noqa: B023
-            if not _in_time(lambda: self._is_well(name)):  # noqa: B023
-                yield f"lost: service {name} does not stand: {self._ask('GET', name)}"
+            if not _becomes_true(lambda: self._is_healthy(name)):  # noqa: B023
+                yield f"lost: service {name} does not stand: {self._request('GET', name)}"
         for site in SITES:
-            if not _in_time(lambda: self._visit(site) == {"200"}):  # noqa: B023
+            if not _becomes_true(lambda: self._visit(site) == {"200"}):  # noqa: B023
                 yield f"lost: site {site} answers {self._visit(site)}"
         self._remove()
 
@@ -90,55 +90,55 @@ class Standing:
         """Return whether it was taken; each is a new version."""
         body = {
             "argv": ["sh", "-c", line],
-            "env": {"VERSION": f"{self._chance.getrandbits(32):x}"},
+            "env": {"VERSION": f"{self._rng.getrandbits(32):x}"},
             "image": "busybox",
             "cpu_milli": 20,
             "memory_bytes": 16 << 20,
             "replicas": replicas,
             "life": {"health": {"tcp": 8080, "interval_s": 1.0, "start_period_s": 5.0}} if line == SERVE else {},
         }
-        status, answer = self._ask("PUT", name, body)
+        status, response = self._request("PUT", name, body)
         if status >= REFUSED:
-            self._load.refused[str(answer.get("detail") or answer)] += 1
+            self._load.refused[str(response.get("detail") or response)] += 1
         elif status:
-            self._taken.add(name)
+            self._accepted.add(name)
         return 0 < status < REFUSED
 
-    def _is_well(self, name: str) -> bool:
-        status, service = self._ask("GET", name)
+    def _is_healthy(self, name: str) -> bool:
+        status, service = self._request("GET", name)
         instances = service.get("instances", [])
         same = all(each["ready"] and each["version"] == service["version"] for each in instances)
         return status < REFUSED and service.get("state") == "healthy" and same and len(instances) == service["replicas"]
 
-    def _ask(self, method: str, name: str, body: Any = None) -> tuple[int, Any]:
-        node = self._chance.choice(sorted(self._lab.present))
-        return self._load.ask(node, method, f"/v1/services/{name}?owner=ana", body)
+    def _request(self, method: str, name: str, body: Any = None) -> tuple[int, Any]:
+        node = self._rng.choice(sorted(self._lab.present))
+        return self._load.request(node, method, f"/v1/services/{name}?owner=ana", body)
 
     def _visit(self, site: str) -> set[str]:
         """Return the statuses that all doors answer, however long that takes."""
-        return _statuses(self._lab.fofoca(*self._asking(site)).out)
+        return _statuses(self._lab.fofoca(*self._visit_command(site)).out)
 
-    def _asking(self, site: str) -> tuple[object, ...]:
+    def _visit_command(self, site: str) -> tuple[object, ...]:
         """The words that ask all doors for a site."""
-        client = (sys.executable, gateway_client.__file__, "many", len(NODES), site, *self._doors)
+        client = (sys.executable, gateway_client.__file__, "many", len(NODES), site, *self._gateways)
         return ("lab", "exec", min(self._lab.present), "--", *client)
 
     def _remove(self) -> None:
         for name in SERVICES:
-            self._ask("DELETE", name)
+            self._request("DELETE", name)
         for site in SITES:
-            self._load.ask(min(self._lab.present), "DELETE", f"/v1/sites/{site}")
+            self._load.request(min(self._lab.present), "DELETE", f"/v1/sites/{site}")
 
 
-def _statuses(answers: str) -> set[str]:
+def _statuses(responses: str) -> set[str]:
     with suppress(ValueError):
-        return {answer.split()[0] for answer in json.loads(answers)}
+        return {response.split()[0] for response in json.loads(responses)}
     return set()
 
 
-def _in_time(holds: Any) -> bool:
+def _becomes_true(condition: Any) -> bool:
     deadline = time.monotonic() + SETTLE_TIMEOUT_S
-    while not holds():
+    while not condition():
         if time.monotonic() > deadline:
             return False
         time.sleep(1.0)

@@ -8,7 +8,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.end_to_end.command_line import CommandLine, Ran
+from tests.end_to_end.command_line import CommandLine, CommandResult
 
 SMALL = ("--cpu", "100m", "--memory", "64M")
 
@@ -37,23 +37,23 @@ class User:
         shutil.chown(path, self.name, self.name)
         return path
 
-    def __call__(self, *words: object) -> Ran:
+    def __call__(self, *words: object) -> CommandResult:
         """`fofoca`, in their home."""
         return self.shell('exec fofoca "$@"', *words)
 
-    def shell(self, line: str, *words: object) -> Ran:
+    def shell(self, line: str, *words: object) -> CommandResult:
         """A line of theirs, in their home; Slurm's commands are in its PATH."""
-        return self.fofoca(*self._as_typed(line), *words)
+        return self.fofoca(*self._command_as_user(line), *words)
 
     def start(self, line: str, output: Path) -> subprocess.Popen[str]:
         """The same, but it goes on; `output`: a file for what it prints."""
-        return self.fofoca.start(*self._as_typed(line), output=output)
+        return self.fofoca.start(*self._command_as_user(line), output=output)
 
-    def _as_typed(self, line: str) -> tuple[str, ...]:
+    def _command_as_user(self, line: str) -> tuple[str, ...]:
         shell = ("sh", "-c", f'PATH="{self.commands}:$PATH"; cd && {line}', "sh")
         return ("lab", "exec", "n1", "--", "runuser", "-u", self.name, "--", "env", f"HOME={self.home}", *shell)
 
-    def run(self, script: str, *options: str) -> Ran:
+    def run(self, script: str, *options: str) -> CommandResult:
         """What a script wrote, and how it ended."""
         self.write("job.sh", f"#!/bin/bash\n{script}\n")
         return self("run", "--quiet", *SMALL, *options, "job.sh")

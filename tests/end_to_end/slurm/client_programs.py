@@ -16,30 +16,40 @@ CACHE = Path("/var/cache/fofoca-tests")
 NAME = "slurm-clients-"
 
 
-def installed() -> Path:
+def ensure_installed() -> Path:
     """Return the folder with their commands; the first time it takes a minute."""
     python = public_python()
     digest = hashlib.sha256(PINNED.read_bytes() + python.encode()).hexdigest()[:12]
-    folder = CACHE / f"{NAME}{digest}"
+    directory = CACHE / f"{NAME}{digest}"
     CACHE.mkdir(mode=0o755, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (folder / "complete").exists():
+        if not (directory / "complete").exists():
             for former in CACHE.glob(f"{NAME}*"):
                 shutil.rmtree(former)
-            _install(folder, python)
-            (folder / "complete").touch()
-    return folder / "bin"
+            _install(directory, python)
+            (directory / "complete").touch()
+    return directory / "bin"
 
 
-def _install(folder: Path, python: str) -> None:
+def _install(directory: Path, python: str) -> None:
     """uv takes a sixth of pip's time; where it doesn't find the packages, pip does."""
-    _run(python, "-m", "venv", folder)
-    own = folder / "bin/python"
-    _run(own, "-m", "pip", "install", "--quiet", "uv")
-    by_uv = [folder / "bin/uv", "pip", "install", "--quiet", "--compile-bytecode", "--python", own, "-r", PINNED]
+    _run(python, "-m", "venv", directory)
+    venv_python = directory / "bin/python"
+    _run(venv_python, "-m", "pip", "install", "--quiet", "uv")
+    by_uv = [
+        directory / "bin/uv",
+        "pip",
+        "install",
+        "--quiet",
+        "--compile-bytecode",
+        "--python",
+        venv_python,
+        "-r",
+        PINNED,
+    ]
     if subprocess.run(by_uv, capture_output=True, check=False).returncode:
-        _run(own, "-m", "pip", "install", "--quiet", "-r", PINNED)
+        _run(venv_python, "-m", "pip", "install", "--quiet", "-r", PINNED)
 
 
 def _run(*words: str | Path) -> None:

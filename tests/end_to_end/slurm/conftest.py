@@ -33,8 +33,8 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[User, User
         fofoca("lab", "down")
         subprocess.run(["rm", "-rf", commands], check=False)
         for name in names:
-            own = ["find", "/tmp", "-mindepth", "1", "-maxdepth", "1", "-user", name]
-            subprocess.run([*own, "-exec", "rm", "-rf", "{}", "+"], capture_output=True, check=False)
+            find_owned = ["find", "/tmp", "-mindepth", "1", "-maxdepth", "1", "-user", name]
+            subprocess.run([*find_owned, "-exec", "rm", "-rf", "{}", "+"], capture_output=True, check=False)
             subprocess.run(["userdel", "--remove", name], capture_output=True, check=False)
 
 

@@ -12,32 +12,32 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import PATIENCE, stop
+from tests.end_to_end.command_line import TIMEOUT_FACTOR, stop
 from tests.end_to_end.slurm.accounts import User
-from tests.end_to_end.slurm.client_programs import installed
+from tests.end_to_end.slurm.client_programs import ensure_installed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 WORKFLOWS = {path.stem.removeprefix("run_"): path for path in sorted(Path(__file__).parent.glob("clients/run_*"))}
-APART = ("simple_slurm", "psij")
+RUN_AS_SECOND_USER = ("simple_slurm", "psij")
 """Their user is another: the first reads no queue that has arrays waiting, the second none that has a job which ran out
 of memory. It would wait until that is forgotten, after five minutes."""
 TIMEOUT_S = 300
 
 
 def user_of(users: tuple[User, User], name: str) -> User:
-    return users[name in APART]
+    return users[name in RUN_AS_SECOND_USER]
 
 
 def start(users: tuple[User, User], name: str) -> subprocess.Popen[str]:
     """Start a workflow, in a folder of its own."""
     user, path = user_of(users, name), WORKFLOWS[name]
-    folder = user.home / name
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
-    shutil.copy(path, folder)
-    subprocess.run(["chown", "-R", user.name, folder], check=True)
+    directory = user.home / name
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+    shutil.copy(path, directory)
+    subprocess.run(["chown", "-R", user.name, directory], check=True)
     interpreter = "python" if path.suffix == ".py" else "sh -ex"
-    line = f'PATH="{installed()}:$PATH"; cd {name} && exec {interpreter} {path.name} 2>&1'
+    line = f'PATH="{ensure_installed()}:$PATH"; cd {name} && exec {interpreter} {path.name} 2>&1'
     return user.start(line, user.home / f"{name}.log")
 
 
@@ -55,12 +55,12 @@ def running(users: tuple[User, User]) -> Iterator[dict[str, subprocess.Popen[str
 
 
 @pytest.mark.parametrize("name", WORKFLOWS)
-def test_a_client_runs_its_workflow(
+def test_client_runs_its_workflow(
     users: tuple[User, User], running: dict[str, subprocess.Popen[str]], name: str
 ) -> None:
     process = running.pop(name, None) or start(users, name)
     try:
-        code = process.wait(timeout=TIMEOUT_S * PATIENCE)
+        code = process.wait(timeout=TIMEOUT_S * TIMEOUT_FACTOR)
     finally:
         stop(process)
     assert code == 0, (user_of(users, name).home / f"{name}.log").read_text()[-5000:]

@@ -18,7 +18,7 @@ from tests.end_to_end.slurm.accounts import SMALL, User
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 
-def test_a_script_runs_as_who_submits_it_where_he_is(ana: User) -> None:
+def test_script_runs_as_submitter_in_submit_directory(ana: User) -> None:
     ana.write(
         "job.sh", "#!/bin/bash\n#SBATCH -J fit\nid -un; pwd; echo $SLURM_JOB_ID $SLURM_JOB_NAME $1; umask; echo e >&2"
     )
@@ -32,7 +32,7 @@ def test_a_script_runs_as_who_submits_it_where_he_is(ana: User) -> None:
     assert ana("job", job, "--json").json["owner"] == ana.name
 
 
-def test_files_are_written_while_it_runs_as_its_options_say(ana: User) -> None:
+def test_output_files_follow_options_and_are_written_while_job_runs(ana: User) -> None:
     (ana.home / "o").write_text("before\n")
     shutil.chown(ana.home / "o", ana.name)
     ana.write("in", "input\n")
@@ -44,14 +44,14 @@ def test_files_are_written_while_it_runs_as_its_options_say(ana: User) -> None:
     assert (ana.home / "job.sh.e").read_text() == "err\n"
 
 
-def test_nodes_in_a_gang_run_the_script_once(ana: User) -> None:
+def test_gang_runs_script_once(ana: User) -> None:
     ran = ana.run('echo "$SLURM_JOB_NODELIST $SLURM_NNODES"', "--nodes", "2")
     assert ran.code == 0
     assert re.fullmatch(r"\[0\] n\[[1-3][,-][1-3]\] 2\n", ran.out)
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="its launcher has to run in any image")
-def test_another_image_has_the_same_user_and_home(ana: User) -> None:
+def test_other_image_has_same_user_and_home_directory(ana: User) -> None:
     ana.write("job.sh", "#!/bin/sh\nid -u; echo new > made; ls /usr/bin/python3")
     job = ana("submit", *SMALL, "--image", "busybox", "job.sh").out.strip()
     ana.fofoca("wait", job)
@@ -59,7 +59,7 @@ def test_another_image_has_the_same_user_and_home(ana: User) -> None:
     assert (ana.home / "made").owner() == ana.name
 
 
-def test_what_runs_inside_a_job_is_its_user_too(ana: User) -> None:
+def test_commands_inside_job_run_as_its_user(ana: User) -> None:
     ana.write("job.sh", "#!/bin/sh\nfofoca jobs --json > seen; sleep 60")
     job = ana("submit", *SMALL, "--output", "x", "job.sh").out.strip()
     eventually("it asks its node's agent", lambda: (ana.home / "seen").exists() and (ana.home / "seen").read_text())
@@ -76,7 +76,7 @@ def test_what_runs_inside_a_job_is_its_user_too(ana: User) -> None:
 # --- each of these is closed
 
 
-def test_output_goes_nowhere_his_rights_do_not_reach(ana: User, ben: User) -> None:
+def test_output_file_is_limited_to_users_permissions(ana: User, ben: User) -> None:
     secret = ben.write("secret", "ben's", 0o600)
     (ana.home / "link").symlink_to(secret)
     for path in ("/etc/cron.d/fofoca-test", str(secret), "link"):
@@ -88,22 +88,22 @@ def test_output_goes_nowhere_his_rights_do_not_reach(ana: User, ben: User) -> No
     assert not Path("/etc/cron.d/fofoca-test").exists()
 
 
-def test_a_script_does_not_run_in_another_users_folder(ana: User, ben: User) -> None:
+def test_script_does_not_run_in_other_users_directory(ana: User, ben: User) -> None:
     ran = ana.run("pwd; ls", "--chdir", str(ben.home), "--output", "/dev/null")
     assert ran.out.startswith(f"fofoca: can't change to {ben.home}: Permission denied; going to /tmp instead\n/tmp\n")
 
 
-def test_the_labs_administrator_is_who_may_read_its_key(ana: User) -> None:
+def test_lab_admin_rights_require_read_access_to_key(ana: User) -> None:
     """What root runs has a token; what it runs as somebody else has none."""
     assert "FOFOCA_TOKEN=fof1" in ana.fofoca("lab", "exec", "n1", "--", "env").out
     assert "FOFOCA_TOKEN" not in ana.fofoca("lab", "exec", "n1", "--", "runuser", "-u", ana.name, "--", "env").out
     assert ana("cordon", "n2").code != 0
     assert "key" in ana("token", "create", "ana", "--role", "admin").err
-    for order in ("cordon", "uncordon"):
-        ana.fofoca.ok("lab", "exec", "n1", "--", "fofoca", order, "n2")
+    for command in ("cordon", "uncordon"):
+        ana.fofoca.ok("lab", "exec", "n1", "--", "fofoca", command, "n2")
 
 
-def test_environment_variables_do_not_change_the_user_of_a_script(ana: User, ben: User) -> None:
+def test_environment_variables_do_not_change_script_user(ana: User, ben: User) -> None:
     """A library that is to be loaded before all others is loaded by his own programs alone."""
     source = "#include <stdio.h>\n#include <unistd.h>\n__attribute__((constructor)) static void who(void)"
     ana.write(
@@ -113,13 +113,13 @@ def test_environment_variables_do_not_change_the_user_of_a_script(ana: User, ben
     (ana.home / "who.so").chmod(0o755)
     variables = {"LD_PRELOAD": ana.home / "who.so", "USER": ben.name, "HOME": ben.home, "SUDO_UID": ben.uid}
     options = [word for name, value in variables.items() for word in ("--env", f"{name}={value}")]
-    said = ana.run("id -u; cat $HOME/secret", *options).out
-    assert said.startswith(f"{ana.uid}\n")
-    assert "ben's" not in said
+    output = ana.run("id -u; cat $HOME/secret", *options).out
+    assert output.startswith(f"{ana.uid}\n")
+    assert "ben's" not in output
     assert set((ana.home / "who").read_text().split()) == {str(ana.uid)}
 
 
-def test_set_user_id_programs_give_him_nothing(ana: User, ben: User) -> None:
+def test_setuid_programs_grant_no_privileges(ana: User, ben: User) -> None:
     for owner in (ben.name, "root"):
         program = ana.home / f"as-{owner}"
         shutil.copy("/usr/bin/id", program)
@@ -128,7 +128,7 @@ def test_set_user_id_programs_give_him_nothing(ana: User, ben: User) -> None:
         assert ana.run(f"./{program.name} -u").out == f"{ana.uid}\n"
 
 
-def test_the_jobs_of_others_are_not_his(ana: User, ben: User) -> None:
+def test_user_cannot_access_other_users_jobs(ana: User, ben: User) -> None:
     job = ben("submit", *SMALL, "--image", "host", "--", "sleep", "60").out.strip()
     eventually("it runs", lambda: ben.fofoca.task(int(job))["state"] == "running")
     for words in (
@@ -144,17 +144,17 @@ def test_the_jobs_of_others_are_not_his(ana: User, ben: User) -> None:
     assert ben("cancel", job).code == 0
 
 
-def test_root_submits_nothing_that_runs_as_root(ana: User) -> None:
+def test_root_cannot_submit_host_script(ana: User) -> None:
     script = ana.write("job.sh", "#!/bin/sh\nid\n")
     refused = ana.fofoca("lab", "exec", "n1", "--", "fofoca", "submit", *SMALL, str(script))
     assert refused.code == 2
     assert "not as root" in refused.err
 
 
-def test_the_nodes_own_files_and_network_are_there_to_be_read(ana: User) -> None:
+def test_host_files_are_read_only_and_host_network_is_visible(ana: User) -> None:
     tries = "touch /usr/x /sys/x /x 2>/dev/null || echo no"
-    look = f"hostname; stat -c '%U %a' /etc/passwd /usr/bin/env; ls /sys/class/net; {tries}"
-    node, *rest = ana.run(look).out.splitlines()
+    script_text = f"hostname; stat -c '%U %a' /etc/passwd /usr/bin/env; ls /sys/class/net; {tries}"
+    node, *rest = ana.run(script_text).out.splitlines()
     assert node in ("n1", "n2", "n3")
     assert rest == ["root 644", "root 755", "br0", "lo", "up0", "no"]
     assert ana.run("ls /sys/class/net", "--network", "bridge").out == "eth0\nlo\n"

@@ -24,30 +24,32 @@ HTTPServer(("", 9000), Hook).handle_request()
 """
 
 
-def test_a_hook_and_seff_tell_what_to_ask_for_next_time(ana: User, tmp_path: Path) -> None:
-    heard = tmp_path / "heard"
-    hook = ana.fofoca.start("lab", "exec", "n2", "--", "timeout", "60", "python3", "-c", HOOK, output=heard)
+def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path) -> None:
+    hook_output = tmp_path / "heard"
+    hook = ana.fofoca.start("lab", "exec", "n2", "--", "timeout", "60", "python3", "-c", HOOK, output=hook_output)
     try:
         eventually("it listens", lambda: ana.fofoca("lab", "exec", "n2", "--", "grep", ":2328 ", "/proc/net/tcp").out)
         ana.write("job.sh", "#!/bin/sh\n#SBATCH --mem=1G\necho too bad; exit 3\n")
         job = ana("submit", "--notify", "http://n2:9000/", "job.sh").out.strip()
-        eventually("it is told", lambda: heard.read_text().endswith("\n"))
+        eventually("it is told", lambda: hook_output.read_text().endswith("\n"))
     finally:
         hook.kill()
         hook.wait()
-    told = json.loads(heard.read_text())
-    assert (told["occasion"], told["job"]["id"]) == ("fail", int(job))
-    said = told["text"].splitlines()
-    assert said[0] == f"Slurm Job_id={job} Name=job.sh Failed, Run time 00:00:00, FAILED, ExitCode 3"
-    assert said[-1] == "  too bad"
+    notification = json.loads(hook_output.read_text())
+    assert (notification["occasion"], notification["job"]["id"]) == ("fail", int(job))
+    message_lines = notification["text"].splitlines()
+    assert message_lines[0] == f"Slurm Job_id={job} Name=job.sh Failed, Run time 00:00:00, FAILED, ExitCode 3"
+    assert message_lines[-1] == "  too bad"
     lines = ana.shell(f"seff {job}").out.splitlines()
     assert lines[:4] == [
         f"Job ID: {job}", "Cluster: fofoca", f"User/Group: {ana.name}/{ana.name}", "State: FAILED (exit code 3)",
     ]  # fmt: skip
-    assert [line for line in (*said, *lines) if "asked for 1G of memory, used" in line][1].startswith("Advice: ")
+    assert [line for line in (*message_lines, *lines) if "asked for 1G of memory, used" in line][1].startswith(
+        "Advice: "
+    )
 
 
-def test_a_job_that_ran_out_of_memory_says_so_where_people_look(ana: User) -> None:
+def test_out_of_memory_kill_is_reported_in_job_output(ana: User) -> None:
     ana.write("job.sh", "#!/bin/sh\n#SBATCH --mem=40M -o oom.txt\nsleep 0.5; head -c 200M /dev/zero | tail | wc -c\n")
     job = ana.shell("sbatch --parsable --wait job.sh").out.strip()
     # Some kernels kill again while the first is on its way out.

@@ -22,7 +22,7 @@ WORD="two words"
 """
 
 
-def test_a_crontab_is_installed_runs_and_is_removed(ana: User) -> None:
+def test_crontab_is_installed_run_and_removed(ana: User) -> None:
     ana.write("tab", CRONTAB)
     assert ana.shell("scrontab -l").out == f"no crontab for {ana.name}\n"
     assert ana.shell("scrontab tab").code == 0
@@ -45,10 +45,10 @@ def test_a_crontab_is_installed_runs_and_is_removed(ana: User) -> None:
     assert ana("schedule", "ls", "--json").json == []
 
 
-def test_a_wrong_line_is_named_and_changes_nothing(ana: User, ben: User) -> None:
+def test_invalid_line_is_reported_and_changes_nothing(ana: User, ben: User) -> None:
     ana.write("good", "@daily true\n")
     assert ana.shell("scrontab good").code == 0
-    for line, said in (
+    for line, expected_error in (
         ("0 3 * * true", "line 2: expected five fields"),
         ("61 3 * * * true", "line 2: every"),
         ("#SCRON --nonsense\n@daily true", "line 2: unrecognized option '--nonsense'"),
@@ -57,7 +57,7 @@ def test_a_wrong_line_is_named_and_changes_nothing(ana: User, ben: User) -> None
         ana.write("bad", f"@hourly true\n{line}\n")
         refused = ana.shell("scrontab bad")
         assert refused.code == 1
-        assert said in refused.err
+        assert expected_error in refused.err
     assert ana.shell("scrontab -l").out == "@daily true\n"
     assert ben.shell(f"scrontab -u {ana.name} -l").out == f"no crontab for {ana.name}\n", "nobody sees another's"
     edited = ana.shell("EDITOR='sed -i s/daily/weekly/' scrontab -e")

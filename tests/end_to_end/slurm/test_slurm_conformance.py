@@ -10,12 +10,12 @@ import pytest
 
 from tests.end_to_end.command_line import FOFOCA
 from tests.end_to_end.slurm.accounts import User
-from tests.node.slurm.conformance import ANSWERS, CLIENTS, OF_CLIENTS, SOURCES, ask, ask_client
-from tests.references import kept, rows_of
+from tests.node.slurm.conformance import ANSWERS, CLIENT_RESULTS, CLIENTS, SOURCES, run_cases, run_client
+from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 DOCS = Path(__file__).parents[3] / "docs" / "slurm.md"
-DIFFERS = {
+KNOWN_DIFFERENCES = {
     "a node whose memory one job has": ["sinfo -h -n n3 -o '%t %C'"],
     "memory that is asked for by the core": [
         "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
@@ -40,14 +40,14 @@ DIFFERS = {
 """Rows of the manual's table, and which answers are other ones for that reason."""
 
 
-OF_ALL_THAT_RAN = {
+DEPENDS_ON_OTHER_JOBS = {
     "sacct -n -X -s R -S now-1hour -E now -o jobname | sort | uniq | head -5",
     "sshare -h -P -u $USER -o account,user",
 }
 """Other tests run jobs in this lab, too."""
 
 
-def in_any_order(question: str, answer: str) -> list[str]:
+def comparable_lines(question: str, answer: str) -> list[str]:
     """Return an answer's lines; those that are sorted begin with ids, whose lengths are this lab's."""
     return sorted(answer.splitlines()) if "| sort" in question else answer.splitlines()
 
@@ -69,21 +69,21 @@ def as_ana(ana: User) -> Iterator[list[str]]:
     not SOURCES, reason="FOFOCA_TEST_SOURCES names no folder with the clients (tests/node/slurm/conformance.py)"
 )
 @pytest.mark.parametrize("name", CLIENTS)
-def test_a_client_makes_the_same_of_a_lab_as_of_slurm(ana: User, as_ana: list[str], name: str) -> None:
-    made = ask_client(name, as_ana, ana.name, ana.home / "client", ana.fofoca.full_environment())
-    assert made == kept(OF_CLIENTS)[name]
+def test_client_gets_same_results_from_lab_as_from_slurm(ana: User, as_ana: list[str], name: str) -> None:
+    made = run_client(name, as_ana, ana.name, ana.home / "client", ana.fofoca.full_environment())
+    assert made == read_reference(CLIENT_RESULTS)[name]
 
 
-def test_scripts_and_questions_are_answered_as_by_slurm(ana: User, as_ana: list[str]) -> None:
-    answers = ask(as_ana, ana.name, ana.home / "asked", ana.fofoca.full_environment())
-    said = kept(ANSWERS)
-    other = {question for questions in DIFFERS.values() for question in questions}
-    assert set(answers) == set(said)
-    compared = said.keys() - other - OF_ALL_THAT_RAN
-    assert {each: in_any_order(each, answers[each]) for each in compared} == {
-        each: in_any_order(each, said[each]) for each in compared
+def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]) -> None:
+    answers = run_cases(as_ana, ana.name, ana.home / "asked", ana.fofoca.full_environment())
+    reference = read_reference(ANSWERS)
+    known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
+    assert set(answers) == set(reference)
+    compared = reference.keys() - known_to_differ - DEPENDS_ON_OTHER_JOBS
+    assert {each: comparable_lines(each, answers[each]) for each in compared} == {
+        each: comparable_lines(each, reference[each]) for each in compared
     }
 
 
-def test_the_manual_tells_of_every_difference() -> None:
-    assert set(DIFFERS) <= rows_of(DOCS)
+def test_manual_lists_every_difference_from_slurm() -> None:
+    assert set(KNOWN_DIFFERENCES) <= rows_of(DOCS)

@@ -35,7 +35,7 @@ int main(int count, char **arguments) {
 """
 
 
-def ended(user: User, script: str) -> tuple[str, str]:
+def run_batch_job(user: User, script: str) -> tuple[str, str]:
     """A batch job's id, and what it wrote, once it has ended. A login shell, as in many scripts, sets PATH anew."""
     user.write("job.sh", f"#!/bin/bash -l\n{script}")
     (user.home / "out").unlink(missing_ok=True)
@@ -44,8 +44,8 @@ def ended(user: User, script: str) -> tuple[str, str]:
     return submitted.out.strip(), (user.home / "out").read_text()
 
 
-def test_steps_run_on_all_nodes_of_a_job_and_show_in_its_records(ana: User) -> None:
-    job, out = ended(
+def test_steps_run_on_all_job_nodes_and_appear_in_sacct(ana: User) -> None:
+    job, out = run_batch_job(
         ana,
         """#SBATCH -N3 -n5 --mem=100M
 srun -l sh -c 'echo $SLURM_NODEID $SLURM_LOCALID $SLURMD_NODENAME $(id -un)'
@@ -57,8 +57,8 @@ srun -Q -n3 -m cyclic sh -c 'exit $SLURM_PROCID' || echo code $?
 squeue -hs -o '%i %j'
 """,
     )
-    places = ["0 0 n1", "0 1 n1", "1 0 n2", "1 1 n2", "2 0 n3"]
-    lines = [f"{rank}: {place} {ana.name}" for rank, place in enumerate(places)]
+    placements = ["0 0 n1", "0 1 n1", "1 0 n2", "1 1 n2", "2 0 n3"]
+    lines = [f"{rank}: {placement} {ana.name}" for rank, placement in enumerate(placements)]
     others = ["n2", "0: 1", "0: 2", "1: 1", "1: 2", "first", *(f"other {rank}" for rank in range(1, 5)), "code 2"]
     assert sorted(out.splitlines()) == sorted([*lines, *others, f"{job}.batch batch"])
     listed = ana.shell(f"sacct -nP -j {job} -o jobid,jobname,state,ntasks,nodelist").out.splitlines()
@@ -72,8 +72,8 @@ squeue -hs -o '%i %j'
     ]
 
 
-def test_a_file_is_copied_to_the_disks_of_all_nodes(ana: User) -> None:
-    _, out = ended(
+def test_sbcast_copies_file_to_all_nodes(ana: User) -> None:
+    _, out = run_batch_job(
         ana,
         """#SBATCH -N2 --mem=100M
 printf '#!/bin/sh\nuname -n\n' >program && chmod 750 program
@@ -86,8 +86,8 @@ scontrol show hostnames
     assert (refused, len(set(nodes)), nodes[:2]) == ("there", 2, sorted(nodes[2:]))
 
 
-def test_the_components_of_a_job_run_beside_each_other(ana: User) -> None:
-    _, out = ended(
+def test_heterogeneous_job_components_run_concurrently(ana: User) -> None:
+    _, out = run_batch_job(
         ana,
         """#SBATCH -N1 -n2 --mem=100M
 #SBATCH hetjob
@@ -101,9 +101,9 @@ srun true : false || echo code $?
     assert sorted(lines) == ["code 1", "other 1", "own 2", "own 2", "there"]
 
 
-def test_a_warning_saves_a_job_that_requeues_itself(ana: User) -> None:
+def test_job_requeues_itself_on_time_limit_warning(ana: User) -> None:
     """As submitit does: the shell survives the signal, and the order to requeue has succeeded before the job ends."""
-    _, out = ended(
+    _, out = run_batch_job(
         ana,
         """#SBATCH --mem=100M --open-mode=append --time=1 --signal=USR2@57
 trap : TERM
@@ -115,7 +115,7 @@ srun bash -c 'trap : TERM; trap "scontrol requeue $SLURM_JOB_ID; echo told \\$?"
     assert [line for line in out.splitlines() if line.startswith(("told", "again"))] == ["told 0", "again"]
 
 
-def test_a_signal_reaches_steps_or_the_shell(ana: User) -> None:
+def test_scancel_signals_steps_or_batch_shell(ana: User) -> None:
     (ana.home / "out").unlink(missing_ok=True)
     ana.write(
         "job.sh",
@@ -127,23 +127,23 @@ echo waits; srun -Q sleep 60; echo "goes on"; sleep 60 & wait
     )
     job = ana.shell("sbatch --parsable --mem=100M -o out job.sh").out.strip()
 
-    def said(word: str) -> None:
+    def wait_for_output(word: str) -> None:
         eventually(f"it says {word}", lambda: word in (ana.home / "out").read_text(), 30)
 
     eventually("it begins", (ana.home / "out").exists)
-    said("ready")
+    wait_for_output("ready")
     ana.shell(f"scancel -s USR1 {job}")
-    said("waits")
+    wait_for_output("waits")
     eventually("its step runs", lambda: f"{job}.1|" in ana.shell(f"sacct -nP -j {job} -o jobid,state").out)
     ana.shell(f"scancel {job}.1")
-    said("goes on")
+    wait_for_output("goes on")
     ana.shell(f"scancel -b -s USR1 {job}")
-    said("shell")
+    wait_for_output("shell")
     lines = [line for line in (ana.home / "out").read_text().splitlines() if "signal" not in line]
     assert lines == ["ready", "step", "waits", "goes on", "shell"]
 
 
-def test_a_command_has_a_job_of_its_own_and_an_allocation_lasts_as_long_as_its_shell(ana: User) -> None:
+def test_srun_creates_job_and_salloc_lasts_until_its_command_exits(ana: User) -> None:
     ran = ana.shell("echo text | srun -Q -N2 -n2 --mem=100M -l sh -c 'cat; exit 3'")
     assert (ran.code, sorted(ran.out.splitlines())) == (3, ["0: text", "1: text"])
     ran = ana.shell("salloc --mem=100M -n2 sh -c 'srun echo $SLURM_NTASKS; squeue -h -o %i,%t; exit 4'")
@@ -155,19 +155,19 @@ def test_a_command_has_a_job_of_its_own_and_an_allocation_lasts_as_long_as_its_s
     assert ana.shell("srun -N9 true").code == 1
 
 
-def test_an_allocation_has_its_shell_on_its_first_node(ana: User) -> None:
+def test_salloc_shell_runs_on_first_node(ana: User) -> None:
     ran = ana.shell("echo 'hostname; scontrol show hostnames; srun -l hostname; exit 5' | salloc -Q -N2 -n2 --mem=100M")
     first, *nodes = ran.out.splitlines()
     assert (ran.code, nodes[0]) == (5, first)
     assert sorted(nodes[2:]) == [f"0: {nodes[0]}", f"1: {nodes[1]}"]
 
 
-def test_steps_and_allocations_outlive_their_nodes_agents(ana: User) -> None:
+def test_steps_and_allocations_survive_agent_restart(ana: User) -> None:
     script = "#SBATCH -N3 -n3 --mem=100M\nsrun -l bash -c 'for i in {1..8}; do echo $i; sleep 1; done'"
     (ana.home / "out").unlink(missing_ok=True)  # or what a test before wrote would pass for a beginning
     with ThreadPoolExecutor() as threads:
-        kept = threads.submit(ana.shell, "salloc -Q --mem=100M sleep 8")
-        ran = threads.submit(ended, ana, script)
+        allocation = threads.submit(ana.shell, "salloc -Q --mem=100M sleep 8")
+        ran = threads.submit(run_batch_job, ana, script)
         eventually("it begins", (ana.home / "out").exists)
         eventually("all run", lambda: len(set((ana.home / "out").read_text().splitlines())) >= 3)
         for node in ("n1", "n2"):
@@ -175,19 +175,19 @@ def test_steps_and_allocations_outlive_their_nodes_agents(ana: User) -> None:
         for node in ("n1", "n2"):
             ana.fofoca.ok("lab", "start", node)
         assert sorted(ran.result()[1].splitlines()) == [f"{rank}: {i}" for rank in range(3) for i in range(1, 9)]
-        assert (kept.result().code, kept.result().err) == (0, "")
+        assert (allocation.result().code, allocation.result().err) == (0, "")
 
 
-def test_who_is_out_of_time_can_bring_results_home_and_is_told_why(ana: User) -> None:
+def test_timed_out_job_can_save_results_and_gets_notice(ana: User) -> None:
     saves = "trap 'sleep 8; echo saved; exit 0' TERM\nsleep 100 & wait\n"
     for files, noted in (("", "out"), ("#SBATCH -e errors\n", "errors")):
-        job, out = ended(ana, f"#SBATCH --mem=100M -t 0:01\n{files}{saves}")
+        job, out = run_batch_job(ana, f"#SBATCH --mem=100M -t 0:01\n{files}{saves}")
         assert "saved" in out.splitlines()
         notice = rf"slurmstepd: error: \*\*\* JOB {job} ON n\d CANCELLED AT [-\dT:]+ DUE TO TIME LIMIT \*\*\*\n"
         assert re.search(notice, (ana.home / noted).read_text())
 
 
-def test_an_operator_gives_a_running_job_more_time_on_all_its_nodes(ana: User) -> None:
+def test_operator_extends_time_limit_of_running_job_on_all_nodes(ana: User) -> None:
     job = ana.shell("sbatch --parsable -N 2 --mem=50M -t 0:06 -o more --wrap 'srun sleep 7; echo done'").out.strip()
     eventually("it runs", (ana.home / "more").exists)
     update = ("lab", "exec", "n2", "--", f"{ana.commands}/scontrol", "update", f"JobId={job}", "TimeLimit=+30")
@@ -197,7 +197,7 @@ def test_an_operator_gives_a_running_job_more_time_on_all_its_nodes(ana: User) -
     assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
 
 
-def test_a_node_that_drains_is_listed_with_its_reason(ana: User) -> None:
+def test_draining_node_is_listed_with_reason(ana: User) -> None:
     def operator(*words: str) -> None:
         ana.fofoca.ok("lab", "exec", "n1", "--", f"{ana.commands}/scontrol", "update", "node=n3", *words)
 
@@ -216,7 +216,7 @@ def test_a_node_that_drains_is_listed_with_its_reason(ana: User) -> None:
     eventually("it is open again", lambda: not ana.shell("sinfo -hR").out)
 
 
-def test_an_element_of_an_array_goes_by_an_id_of_its_own(ana: User) -> None:
+def test_array_element_has_own_job_id(ana: User) -> None:
     """As a double, which is what most readers of JSON keep of a number."""
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
     eventually("all run", lambda: len(list(ana.home.glob("o[0-9]*"))) == 3)
@@ -241,26 +241,26 @@ exit $((SLURM_ARRAY_TASK_ID == 3 ? 7 : 0))
 """
 
 
-def test_elements_of_an_array_follow_each_other_in_containers_as_in_new_ones(ana: User) -> None:
+def test_array_elements_reuse_containers_without_seeing_leftovers(ana: User) -> None:
     ana.write("job.sh", ELEMENT)
     job = ana.shell("sbatch --parsable --wait job.sh").out.strip()
-    said = [(ana.home / f"e{index}").read_text().splitlines() for index in range(12)]
-    assert [lines[1:] for lines in said] == [[str(ana.uid), str(ana.home), "0", "0"]] * 12
-    assert len({lines[0] for lines in said}) < 6
+    outputs = [(ana.home / f"e{index}").read_text().splitlines() for index in range(12)]
+    assert [lines[1:] for lines in outputs] == [[str(ana.uid), str(ana.home), "0", "0"]] * 12
+    assert len({lines[0] for lines in outputs}) < 6
     listed = ana.shell(f"sacct -nP -j {job} -o JobID,ExitCode").out.split()
     assert f"{job}_3|7:0" in listed
     assert [each for each in listed if each.partition("|")[0].endswith(".0")] == [f"{job}_5.0|0:0"]
 
 
-def test_elements_in_ranges_have_the_variables_files_and_steps_that_they_have_alone(ana: User) -> None:
+def test_elements_in_ranges_get_same_variables_files_and_steps(ana: User) -> None:
     varying = "-e _TIME= -e _LINE -e NODE -e TOPOLOGY -e HOSTNAME -e _PID -e _TASK_MAX -e _TASK_COUNT -e 'JOB_*ID='"
     line = f"echo $SLURM_JOB_ID $SLURM_JOBID; env | grep -v {varying} | sort; cat; echo $SLURM_ARRAY_TASK_ID >&2"
     ana.write("job.sh", f"#!/bin/bash\n{line}\n[ $SLURM_ARRAY_TASK_ID != 3 ] || srun -Q -n1 true\n")
     ana.write("input", "read\n")
     submit = "sbatch --parsable --wait --mem=50M -i input -o %A.%3a.out -e %j.err --array=1-$1:2 job.sh"
     alone, ranged = (ana.shell(submit, str(last)).out.strip() for last in (5, 119))
-    said = [(ana.home / f"{job}.003.out").read_text().splitlines() for job in (alone, ranged)]
-    assert said[0][1:] == said[1][1:]
+    outputs = [(ana.home / f"{job}.003.out").read_text().splitlines() for job in (alone, ranged)]
+    assert outputs[0][1:] == outputs[1][1:]
     listed = dict(each.split("|") for each in ana.shell(f"sacct -nP -j {ranged} -o JobID,JobIDRaw").out.split())
     assert f"{ranged}_3.0" in listed
     for index in range(1, 120, 2):
@@ -269,7 +269,7 @@ def test_elements_in_ranges_have_the_variables_files_and_steps_that_they_have_al
         assert (ana.home / f"{number}.err").read_text() == f"{index}\n"
 
 
-def test_an_element_whose_supervisor_is_killed_runs_again_and_no_other_does(ana: User) -> None:
+def test_only_element_with_killed_supervisor_is_retried(ana: User) -> None:
     script = (
         "echo >>begun$SLURM_ARRAY_TASK_ID; [ $SLURM_ARRAY_TASK_ID != 2 ] || sleep 2; echo >>done$SLURM_ARRAY_TASK_ID"
     )
@@ -277,11 +277,11 @@ def test_an_element_whose_supervisor_is_killed_runs_again_and_no_other_does(ana:
     eventually("others have been there before", (ana.home / "begun2").exists)
     os.kill(next(supervisors_of(ana.fofoca.lab, f"{job}.2.1")), signal.SIGKILL)
     ana.fofoca.ok("wait", job)
-    counts = [len((ana.home / f"{what}{index}").read_text()) for what in ("begun", "done") for index in range(5)]
+    counts = [len((ana.home / f"{marker}{index}").read_text()) for marker in ("begun", "done") for index in range(5)]
     assert counts == [1, 1, 2, 1, 1, *[1] * 5]
 
 
-def test_a_killed_writer_spoils_the_output_of_one_element_at_most(ana: User) -> None:
+def test_killed_writer_corrupts_output_of_at_most_one_element(ana: User) -> None:
     script = "sleep 0.02; echo $SLURM_ARRAY_TASK_ID"
     job = ana.shell('sbatch --parsable --mem=50M -o w%a --array=0-59%1 --wrap "$1"', script).out.strip()
 
@@ -295,8 +295,8 @@ def test_a_killed_writer_spoils_the_output_of_one_element_at_most(ana: User) -> 
 
     eventually("a worker has a writer", kill_writer)
     ana.fofoca("wait", job)
-    well = [task["index"] for task in ana.fofoca.job(int(job))["tasks"] if task["attempt"] == 1]
-    assert sum((ana.home / f"w{index}").read_text() == f"{index}\n" for index in well) >= 59
+    first_attempts = [task["index"] for task in ana.fofoca.job(int(job))["tasks"] if task["attempt"] == 1]
+    assert sum((ana.home / f"w{index}").read_text() == f"{index}\n" for index in first_attempts) >= 59
 
 
 def supervisors_of(lab: str, container: str) -> Iterator[int]:
@@ -307,7 +307,7 @@ def supervisors_of(lab: str, container: str) -> Iterator[int]:
                 yield int(process.name)
 
 
-def test_elements_of_an_array_are_steered_one_by_one(ana: User) -> None:
+def test_array_elements_can_be_cancelled_and_released_individually(ana: User) -> None:
     ana.write("job.sh", "#!/bin/bash\necho $SLURM_ARRAY_TASK_ID $SLURM_ARRAY_TASK_COUNT\n")
     job = ana.shell("sbatch --parsable --mem=100M -o a%a --hold --array=1-4,7,9 job.sh").out.strip()
     assert ana.shell(f"scancel {job}_[2-3]; scontrol release {job}_1,{job}_9").code == 0
@@ -327,7 +327,7 @@ def test_mpi_programs_find_their_hosts(ana: User, compiler: str, launcher: str, 
     source = ana.write("program.c", MPI)
     subprocess.run([compiler, "-o", ana.home / "program", source], check=True)
     for network in ("bridge", "host"):
-        _, out = ended(
+        _, out = run_batch_job(
             ana,
             f"""#SBATCH -N3 -n3 --mem=300M --network={network}
 export OMPI_MCA_btl_tcp_disable_family=6  # a lab's nodes have IPv4 addresses, so no IPv6 is routed between them

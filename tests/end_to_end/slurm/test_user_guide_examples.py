@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from tests.end_to_end.slurm.accounts import User
-from tests.end_to_end.transcript import follow
+from tests.end_to_end.transcript import run_transcript
 
 
-def test_a_user_types_what_the_page_says(ana: User) -> None:
+def test_user_guide_commands_print_documented_output(ana: User) -> None:
     def run(line: str) -> str:
         ran = ana.shell(line)
         assert ran.code == 0, (line, ran.err)
         return ran.out
 
-    assert follow("docs/using.md", run, ana.write) == 21
+    assert run_transcript("docs/using.md", run, ana.write) == 21

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.agent.agent import reconciled
+from node.agent.agent import reconcile_allocations
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation
 from scheduler.model.task import Allocation, AllocationId, Result
 from tests.node.ledger.memory_ledger import MemoryLedger
@@ -14,12 +14,12 @@ LOST, HERE, ELSEWHERE, ENDED = (Allocation(AllocationId(job, 0, 1), "n1", "ann",
 
 
 @pytest.mark.parametrize(("replaced", "left"), [(False, {1, 2, 3, 4}), (True, {1, 2, 4})])
-async def test_a_copied_ledger_starts_nothing_and_ends_nothing_that_is_elsewhere(
+async def test_copied_ledger_neither_starts_nor_stops_containers_of_another_host(
     replaced: bool, left: set[int]
 ) -> None:
     records = (AllocationRecord(HERE), AllocationRecord(ELSEWHERE), AllocationRecord(ENDED, Result(exit_code=0)))
     rows = {ALLOCATIONS: {str(each.allocation.id): encode_allocation(each) for each in records}}
     ledger = MemoryLedger(rows)
-    kept = await reconciled(rows, [LOST, HERE], ledger, replaced=replaced)
-    assert kept[ALLOCATIONS].keys() == {f"{job}.0.1" for job in left}
-    assert (await ledger.load())[ALLOCATIONS].keys() == kept[ALLOCATIONS].keys()
+    remaining = await reconcile_allocations(rows, [LOST, HERE], ledger, replaced=replaced)
+    assert remaining[ALLOCATIONS].keys() == {f"{job}.0.1" for job in left}
+    assert (await ledger.load())[ALLOCATIONS].keys() == remaining[ALLOCATIONS].keys()

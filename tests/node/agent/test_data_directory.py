@@ -16,7 +16,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_preparing_makes_every_folder_and_twice_is_fine(tmp_path: Path) -> None:
+def test_prepare_creates_all_directories_and_is_idempotent(tmp_path: Path) -> None:
     data = DataDirectory(tmp_path / "var/fofoca")
     data.prepare()
     data.prepare()
@@ -24,7 +24,7 @@ def test_preparing_makes_every_folder_and_twice_is_fine(tmp_path: Path) -> None:
     assert mode(data.root) == mode(data.containers) == 0o711, "mapped root must pass, nobody may list"
 
 
-def test_preparing_closes_what_was_left_open(tmp_path: Path) -> None:
+def test_prepare_tightens_loose_permissions(tmp_path: Path) -> None:
     data = DataDirectory(tmp_path)
     data.images.mkdir()
     data.images.chmod(0o777)
@@ -34,7 +34,7 @@ def test_preparing_closes_what_was_left_open(tmp_path: Path) -> None:
     assert mode(data.root) == 0o711
 
 
-def test_a_link_is_not_followed(tmp_path: Path) -> None:
+def test_symlink_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     with pytest.raises(HostError, match="links are not followed"):
@@ -42,13 +42,13 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_directory_of_somebody_else_is_refused(tmp_path: Path) -> None:
+def test_directory_owned_by_another_user_is_rejected(tmp_path: Path) -> None:
     os.chown(tmp_path, 12345, 12345)
     with pytest.raises(HostError, match="belongs to uid 12345"):
         DataDirectory(tmp_path).prepare()
 
 
-def test_a_place_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_path_is_named_in_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(HostError, match="file/data"):
         DataDirectory(tmp_path / "file/data").prepare()

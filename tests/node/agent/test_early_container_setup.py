@@ -12,32 +12,34 @@ from node.ledger.protocol import LedgerFull
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.actions import Action, Outcome, Put, StartContainer, StopContainer
 from scheduler.model.task import Allocation
-from tests.node.conftest import MINE, Disk
+from tests.node.conftest import ALLOCATION_ID, Disk
 from tests.node.ledger.memory_ledger import MemoryLedger
 
-SET_UP, RUN = ("prepare", str(MINE)), ("start", str(MINE))
+SET_UP, RUN = ("prepare", str(ALLOCATION_ID)), ("start", str(ALLOCATION_ID))
 
 
-def order(disk: Disk, nursery: trio.Nursery, ledger: MemoryLedger, allocation: Allocation, *then: Action) -> None:
+def commit_and_start(
+    disk: Disk, nursery: trio.Nursery, ledger: MemoryLedger, allocation: Allocation, *then: Action
+) -> None:
     """Have an agent write an allocation down and start its container, as its machine would."""
-    hands: AllocationRunner = disk.agent(nursery, settings=RuntimeSettings(start_timeout_s=5.0))
+    runner: AllocationRunner = disk.create_runner(nursery, settings=RuntimeSettings(start_timeout_s=5.0))
 
     def perform(action: Action) -> None:
         if isinstance(action, StartContainer):
-            hands.start(action.allocation)
+            runner.start(action.allocation)
         elif isinstance(action, StopContainer):
-            hands.stop(action.id, action.grace_s, action.why)
+            runner.stop(action.id, action.grace_s, action.reason)
 
     driver = SchedulerDriver(Scheduler(SchedulerConfig(), "n1", 1, 1, 0), ledger)
-    nursery.start_soon(driver.run, perform, lambda _: None, hands.expect)
+    nursery.start_soon(driver.run, perform, lambda _: None, runner.prepare_early)
     driver.enqueue(Outcome([Put("allocations", str(allocation.id), b"")], [StartContainer(allocation), *then]))
 
 
-async def test_a_container_is_set_up_while_its_allocation_is_written_and_runs_only_then(
+async def test_container_is_set_up_during_commit_and_starts_after_it(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
     async with trio.open_nursery() as nursery:
-        order(disk, nursery, MemoryLedger(commit_delay_s=60), disk.allocation("exit", "0"))
+        commit_and_start(disk, nursery, MemoryLedger(commit_delay_s=60), disk.allocation("exit", "0"))
         await trio.sleep(59)
         assert disk.containers.log == [SET_UP]
         await trio.sleep(10)
@@ -46,12 +48,10 @@ async def test_a_container_is_set_up_while_its_allocation_is_written_and_runs_on
         nursery.cancel_scope.cancel()
 
 
-async def test_a_set_up_that_fails_is_told_once_and_only_when_its_allocation_is_written(
-    disk: Disk, autojump_clock: trio.abc.Clock
-) -> None:
+async def test_setup_failure_is_reported_once_after_commit(disk: Disk, autojump_clock: trio.abc.Clock) -> None:
     disk.digest = "sha256:" + "0" * 64
     async with trio.open_nursery() as nursery:
-        order(disk, nursery, MemoryLedger(commit_delay_s=60), disk.allocation("exit", "0"))
+        commit_and_start(disk, nursery, MemoryLedger(commit_delay_s=60), disk.allocation("exit", "0"))
         await trio.sleep(59)
         assert disk.events == []
         await trio.sleep(60)
@@ -59,32 +59,32 @@ async def test_a_set_up_that_fails_is_told_once_and_only_when_its_allocation_is_
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_stopped_as_soon_as_it_is_written_down_never_runs(
+async def test_container_stopped_immediately_after_commit_never_runs(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
     async with trio.open_nursery() as nursery:
-        stop = StopContainer(MINE, 1.0, "cancelled")
-        order(disk, nursery, MemoryLedger(commit_delay_s=1), disk.allocation("exit", "0"), stop)
+        stop = StopContainer(ALLOCATION_ID, 1.0, "cancelled")
+        commit_and_start(disk, nursery, MemoryLedger(commit_delay_s=1), disk.allocation("exit", "0"), stop)
         await trio.sleep(10)
         assert disk.ended().result.error == "stopped before it was started"
         assert disk.containers.log == [SET_UP]
         nursery.cancel_scope.cancel()
 
 
-async def test_what_was_set_up_for_an_allocation_that_could_not_be_written_is_removed_by_the_next_agent(
+async def test_container_of_uncommitted_allocation_is_removed_after_restart(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
     ledger = MemoryLedger(commit_delay_s=1)
     ledger.fail_with(LedgerFull("no space left"))
     with pytest.RaisesGroup(LedgerFull, flatten_subgroups=True):
         async with trio.open_nursery() as first:
-            order(disk, first, ledger, disk.allocation("exit", "0"))
+            commit_and_start(disk, first, ledger, disk.allocation("exit", "0"))
     assert disk.containers.log == [SET_UP]
     assert disk.addresses == 1
     async with trio.open_nursery() as second:
-        hands = disk.agent(second)
-        assert await hands.find() == []
-        await hands.recover([])
-    assert disk.containers.log == [SET_UP, ("remove", str(MINE))]
+        runner = disk.create_runner(second)
+        assert await runner.find_allocations() == []
+        await runner.recover([])
+    assert disk.containers.log == [SET_UP, ("remove", str(ALLOCATION_ID))]
     assert disk.addresses == 0
     assert disk.events == []

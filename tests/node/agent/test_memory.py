@@ -46,37 +46,37 @@ def as_before() -> Iterator[None]:
     gc.unfreeze()
 
 
-def test_what_was_looked_through_once_is_settled() -> None:
-    garbage_collection.settle_memory()
+def test_objects_that_survive_collection_are_frozen() -> None:
+    garbage_collection.tune_garbage_collector()
     settled = gc.get_freeze_count()
-    kept = [[number] for number in range(10_000)]
+    retained = [[number] for number in range(10_000)]
     gc.collect()
-    assert gc.get_freeze_count() >= settled + len(kept)
+    assert gc.get_freeze_count() >= settled + len(retained)
 
 
-def test_a_cycle_that_settled_before_it_became_garbage_is_found_by_looking_through_all() -> None:
-    garbage_collection.settle_memory()
+def test_full_collection_frees_frozen_cycle() -> None:
+    garbage_collection.tune_garbage_collector()
     node = Node()
     gc.collect()
     gone = weakref.ref(node)
     del node
     gc.collect()
     assert gone() is not None
-    garbage_collection.look_through_all()
+    garbage_collection.run_full_collection()
     assert gone() is None
 
 
-def test_with_many_objects_in_memory_no_search_looks_at_more_than_is_new() -> None:
-    kept = [[number] for number in range(300_000)]
-    garbage_collection.settle_memory()
-    looked_at = []
-    gc.callbacks.append(lambda phase, _: looked_at.append(len(gc.get_objects())) if phase == "start" else None)
+def test_collections_scan_only_new_objects_on_large_heap() -> None:
+    retained = [[number] for number in range(300_000)]
+    garbage_collection.tune_garbage_collector()
+    scanned_counts = []
+    gc.callbacks.append(lambda phase, _: scanned_counts.append(len(gc.get_objects())) if phase == "start" else None)
     new = [[number] for number in range(100_000)]
-    assert looked_at
-    assert max(looked_at) < 100_000
-    assert len(kept) + len(new) == 400_000
+    assert scanned_counts
+    assert max(scanned_counts) < 100_000
+    assert len(retained) + len(new) == 400_000
 
 
 def test_threads_share_one_heap() -> None:
-    told = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True).stdout
-    assert told.count("<heap nr=") == 1
+    output = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True).stdout
+    assert output.count("<heap nr=") == 1

@@ -14,13 +14,13 @@ SSH, WEB = ("tcp", 22), ("tcp", 8088)
 ROUTES = {SSH: ServiceRoute((("10.77.1.2", 22),)), WEB: ServiceRoute((("10.77.1.2", 80),))}
 
 
-def test_ports_of_the_hosts_programs_stay_theirs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_service_does_not_take_port_used_by_host_program(monkeypatch: pytest.MonkeyPatch) -> None:
     listening = {SSH}
     monkeypatch.setattr(services, "listening_ports", lambda _gateways: frozenset(listening))
     driver: Any = type("Driver", (), {"machine": None})
     node = NodeServices("n1", driver, control=driver)
-    assert set(node._free(ROUTES)) == {WEB}
+    assert set(node._without_busy_ports(ROUTES)) == {WEB}
     listening.add(WEB)  # by the agent itself, on loopback
-    assert set(node._free(ROUTES)) == {WEB}
+    assert set(node._without_busy_ports(ROUTES)) == {WEB}
     listening.remove(SSH)
-    assert set(node._free(ROUTES)) == {SSH, WEB}
+    assert set(node._without_busy_ports(ROUTES)) == {SSH, WEB}

@@ -16,15 +16,15 @@ import trio.testing
 
 from node.agent.notify import notifier as notifier_module
 from node.agent.notify import web
-from node.agent.notify.addresses import Reachable
-from node.agent.notify.delivery_limits import Turns
+from node.agent.notify.addresses import AddressPolicy
+from node.agent.notify.delivery_limits import DeliveryLimiter
 from node.agent.notify.mail import message
 from node.agent.notify.notifier import Notifier
 from node.agent.notify.texts import document
-from node.agent.notify.web import NotTold
+from node.agent.notify.web import DeliveryError
 from node.base.config.notify import NotifySection
 from node.base.errors import InvalidConfig, InvalidValue
-from node.base.notation.job_syntax import OCCASIONS
+from node.base.notation.job_syntax import MAIL_TYPE_EVENTS
 from node.base.plain_text import printable
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec, State
@@ -36,7 +36,7 @@ from scheduler.views import JobSummary, TaskView
 
 JOB = 1001
 NOW = 1_700_000_000.0
-OWN_NETWORK = NotifySection(url_networks=("127.0.0.0/8",))
+ALLOW_LOOPBACK = NotifySection(url_networks=("127.0.0.0/8",))
 
 
 class Server:
@@ -44,9 +44,9 @@ class Server:
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}/hook"
-        self.answers = [200]
-        self.got: list[tuple[str, dict[str, object]]] = []
-        self.heard = trio.Event()
+        self.statuses = [200]
+        self.requests: list[tuple[str, dict[str, object]]] = []
+        self.received = trio.Event()
 
     async def serve(self, stream: trio.SocketStream) -> None:
         read = b""
@@ -56,11 +56,11 @@ class Server:
         fields = dict(line.lower().split(": ", 1) for line in head.decode().splitlines()[1:])
         while len(content) < int(fields["content-length"]):
             content += await stream.receive_some()
-        self.got.append((fields["idempotency-key"], json.loads(content)))
-        self.heard.set()
-        status = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        elsewhere = f"Location: {self.url}\r\n" if status == 302 else ""
-        await stream.send_all(f"HTTP/1.1 {status} X\r\n{elsewhere}Content-Length: 0\r\n\r\n".encode())
+        self.requests.append((fields["idempotency-key"], json.loads(content)))
+        self.received.set()
+        status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
+        location_header = f"Location: {self.url}\r\n" if status == 302 else ""
+        await stream.send_all(f"HTTP/1.1 {status} X\r\n{location_header}Content-Length: 0\r\n\r\n".encode())
         await stream.aclose()
 
 
@@ -98,53 +98,53 @@ class Home:
         ]  # fmt: skip
 
 
-def notifier(folder: Path, home: Home, settings: NotifySection = OWN_NETWORK) -> Notifier:
-    return Notifier(folder / "notices", settings, "lab", home.spec, home.jobs)
+def notifier(directory: Path, home: Home, settings: NotifySection = ALLOW_LOOPBACK) -> Notifier:
+    return Notifier(directory / "notices", settings, "lab", home.spec, home.jobs)
 
 
 def ended(state: str = "succeeded") -> Notice:
     return Notice(NoticeKind.TASK_ENDED, "ended", job=JOB, attempt=1, state=state)
 
 
-async def told(folder: Path) -> None:
+async def wait_until_delivered(directory: Path) -> None:
     """Return once nothing is left to tell."""
     with trio.fail_after(10):
-        while any((folder / "notices").iterdir()):
+        while any((directory / "notices").iterdir()):
             await trio.sleep(0.01)
 
 
-async def test_a_disk_that_takes_nothing_ends_no_agent(tmp_path: Path):
+async def test_unwritable_directory_does_not_stop_agent(tmp_path: Path):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(notifier(tmp_path / "missing", Home(Notify())).run)
         await trio.sleep(0.1)
         nursery.cancel_scope.cancel()
 
 
-def test_what_cannot_be_read_now_is_left_for_the_next_agent(tmp_path: Path):
+def test_unreadable_notification_is_left_for_next_agent(tmp_path: Path):
     unreadable = tmp_path / "notices" / "1001-end-0-url"
     unreadable.mkdir(parents=True)
-    assert notifier(tmp_path, Home(Notify()))._left() == []
+    assert notifier(tmp_path, Home(Notify()))._load_pending() == []
     assert unreadable.exists()
 
 
-def test_an_agent_calls_servers_but_not_itself_nor_what_answers_to_hosts_alone():
+def test_webhook_policy_rejects_local_and_host_only_addresses():
     """Judged only; nothing is called."""
-    reachable = Reachable([ip_network("127.0.0.8/32")], own=lambda: ["10.1.0.5"])
+    reachable = AddressPolicy([ip_network("127.0.0.8/32")], own=lambda: ["10.1.0.5"])
     for address in ("93.184.216.34", "10.1.0.6", "192.168.7.7", "2606:2800:220:1::1", "fd12::7", "127.0.0.8"):
-        assert reachable.why_not(address) == "", address
+        assert reachable.blocked_reason(address) == "", address
     for address in (
         "127.0.0.1", "10.1.0.5", "0.0.0.0", "169.254.1.1", "224.0.0.1", "255.255.255.255", "::1", "::", "fe80::1%eth0",
         "::ffff:127.0.0.1", "::ffff:169.254.1.1", "64:ff9b::7f00:1", "2002:7f00:1::", "fd00:ec2::1",
     ):  # fmt: skip
-        assert "notify.url_networks" in reachable.why_not(address), address
+        assert "notify.url_networks" in reachable.blocked_reason(address), address
 
 
-async def test_a_name_is_looked_up_once_and_judged_by_what_it_leads_to(server: Server):
+async def test_hostname_is_resolved_once_and_checked_by_resolved_address(server: Server):
     class Resolver(trio.abc.HostnameResolver):
-        asked = 0
+        lookups = 0
 
         async def getaddrinfo(self, host, port, family=0, type=0, proto=0, flags=0):  # type: ignore[no-untyped-def]
-            self.asked += 1
+            self.lookups += 1
             return [(trio.socket.AF_INET, trio.socket.SOCK_STREAM, 6, "", ("127.0.0.1", int(port)))]
 
         async def getnameinfo(self, sockaddr, flags):  # type: ignore[no-untyped-def]
@@ -153,33 +153,35 @@ async def test_a_name_is_looked_up_once_and_judged_by_what_it_leads_to(server: S
     resolver = Resolver()
     trio.socket.set_custom_hostname_resolver(resolver)
     url = server.url.replace("127.0.0.1", "hooks.test")
-    with pytest.raises(NotTold, match="this host itself") as refused:
-        await web.call(url, b"{}", "x", Reachable())
-    assert (refused.value.later, server.got, resolver.asked) == (False, [], 1)
-    await web.call(url, b"{}", "x", Reachable([ip_network("127.0.0.0/8")]))
-    assert (len(server.got), resolver.asked) == (1, 2)
+    with pytest.raises(DeliveryError, match="this host itself") as refused:
+        await web.call(url, b"{}", "x", AddressPolicy())
+    assert (refused.value.retryable, server.requests, resolver.lookups) == (False, [], 1)
+    await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    assert (len(server.requests), resolver.lookups) == (1, 2)
 
 
-async def test_whoever_answers_does_not_choose_where_to_call_next(server: Server):
-    server.answers = [302]
-    with pytest.raises(NotTold, match="302") as refused:
-        await web.call(server.url, b"{}", "x", Reachable([ip_network("127.0.0.0/8")]))
-    assert not refused.value.later
-    assert len(server.got) == 1
+async def test_webhook_redirect_is_not_followed(server: Server):
+    server.statuses = [302]
+    with pytest.raises(DeliveryError, match="302") as refused:
+        await web.call(server.url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    assert not refused.value.retryable
+    assert len(server.requests) == 1
 
 
-async def test_a_url_hears_once_of_an_end_with_what_to_ask_for_next_time(server: Server, tmp_path: Path):
+async def test_webhook_is_called_once_on_completion_with_resource_advice(server: Server, tmp_path: Path):
     home = Home(Notify(url=server.url))
     async with trio.open_nursery() as nursery:
-        told_by = notifier(tmp_path, home)
-        nursery.start_soon(told_by.run)
-        told_by.tell([Notice(NoticeKind.TASK_STARTED, "runs", job=JOB, attempt=1), Notice("node.joined", "n3")])
-        told_by.tell([ended(), ended()])
-        told_by.tell([Notice(NoticeKind.TASK_ENDED, "ended", job=7001, state="failed")])
-        await server.heard.wait()
-        await told(tmp_path)
+        sender = notifier(tmp_path, home)
+        nursery.start_soon(sender.run)
+        sender.handle_notices(
+            [Notice(NoticeKind.TASK_STARTED, "runs", job=JOB, attempt=1), Notice("node.joined", "n3")]
+        )
+        sender.handle_notices([ended(), ended()])
+        sender.handle_notices([Notice(NoticeKind.TASK_ENDED, "ended", job=7001, state="failed")])
+        await server.received.wait()
+        await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
-    [(key, document)] = server.got
+    [(key, document)] = server.requests
     assert key == "1001-end-1-url"
     assert (document["occasion"], document["cluster"]) == ("end", "lab")
     assert document["job"]["state"] == "succeeded"
@@ -188,40 +190,40 @@ async def test_a_url_hears_once_of_an_end_with_what_to_ask_for_next_time(server:
     assert "asked for 16G of memory, used 2G: 2.5G would do" in rest
 
 
-async def test_who_is_busy_is_tried_again_a_few_times_and_never_for_ever(
+async def test_busy_webhook_is_retried_a_limited_number_of_times(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(notifier_module, "PAUSES_S", (0.01, 0.01))
-    server.answers = [503]
+    monkeypatch.setattr(notifier_module, "RETRY_DELAYS_S", (0.01, 0.01))
+    server.statuses = [503]
     home = Home(Notify(url=server.url, on=(Occasion.FAIL,)))
     async with trio.open_nursery() as nursery:
-        told_by = notifier(tmp_path, home)
-        nursery.start_soon(told_by.run)
-        told_by.tell([ended("failed")])
-        await server.heard.wait()
-        await told(tmp_path)
+        sender = notifier(tmp_path, home)
+        nursery.start_soon(sender.run)
+        sender.handle_notices([ended("failed")])
+        await server.received.wait()
+        await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
-    assert [key for key, _ in server.got] == ["1001-fail-1-url"] * 3
+    assert [key for key, _ in server.requests] == ["1001-fail-1-url"] * 3
 
 
-async def test_an_agent_that_restarts_goes_on_telling(server: Server, tmp_path: Path):
-    server.answers = [503, 200]
+async def test_delivery_resumes_after_agent_restart(server: Server, tmp_path: Path):
+    server.statuses = [503, 200]
     home = Home(Notify(url=server.url))
     for _ in range(2):
         async with trio.open_nursery() as nursery:
-            told_by = notifier(tmp_path, home)
-            nursery.start_soon(told_by.run)
-            if not server.got:
-                told_by.tell([ended()])
-            await server.heard.wait()
-            server.heard = trio.Event()
-            if len(server.got) == 2:
-                await told(tmp_path)
+            sender = notifier(tmp_path, home)
+            nursery.start_soon(sender.run)
+            if not server.requests:
+                sender.handle_notices([ended()])
+            await server.received.wait()
+            server.received = trio.Event()
+            if len(server.requests) == 2:
+                await wait_until_delivered(tmp_path)
             nursery.cancel_scope.cancel()
-    assert [key for key, _ in server.got] == ["1001-end-1-url"] * 2
+    assert [key for key, _ in server.requests] == ["1001-end-1-url"] * 2
 
 
-async def test_mail_goes_through_the_hosts_own_program_to_whom_the_operator_lets_it(tmp_path: Path):
+async def test_mail_is_sent_through_sendmail_to_allowed_recipient(tmp_path: Path):
     program = tmp_path / "sendmail"
     program.write_text(
         f'#!/bin/sh\necho "$@" > {tmp_path}/to.part; cat > {tmp_path}/mail\nmv {tmp_path}/to.part {tmp_path}/to\n'
@@ -231,31 +233,31 @@ async def test_mail_goes_through_the_hosts_own_program_to_whom_the_operator_lets
     home.state = State.FAILED
     settings = NotifySection(sendmail=str(program), mail_to=("@example.org",))
     async with trio.open_nursery() as nursery:
-        told_by = notifier(tmp_path, home, settings)
-        nursery.start_soon(told_by.run)
-        told_by.tell([ended("failed")])
+        sender = notifier(tmp_path, home, settings)
+        nursery.start_soon(sender.run)
+        sender.handle_notices([ended("failed")])
         with trio.fail_after(10):
             while not await trio.Path(tmp_path / "to").exists():
                 await trio.sleep(0.01)
-        await told(tmp_path)
+        await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
     assert (tmp_path / "to").read_text() == "-i -- ana@example.org\n"
     assert "Subject: Slurm Job_id=1001 Name=fit Ended" in (tmp_path / "mail").read_text()
 
 
-async def test_each_of_several_addresses_gets_a_mail_of_its_own(tmp_path: Path):
+async def test_each_recipient_gets_separate_mail(tmp_path: Path):
     program = tmp_path / "sendmail"
     program.write_text(f'#!/bin/sh\ncat > /dev/null; mkdir "{tmp_path}/$3"\n')
     program.chmod(0o755)
     home = Home(Notify(mail="ana@example.org, ben", on=(Occasion.END,)))
     async with trio.open_nursery() as nursery:
-        told_by = notifier(tmp_path, home, NotifySection(sendmail=str(program), mail_to=("@example.org", "ben")))
-        nursery.start_soon(told_by.run)
-        told_by.tell([ended("succeeded")])
+        sender = notifier(tmp_path, home, NotifySection(sendmail=str(program), mail_to=("@example.org", "ben")))
+        nursery.start_soon(sender.run)
+        sender.handle_notices([ended("succeeded")])
         with trio.fail_after(10):
             while not all([await trio.Path(tmp_path / name).exists() for name in ("ana@example.org", "ben")]):
                 await trio.sleep(0.01)
-        await told(tmp_path)
+        await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
 
 
@@ -274,42 +276,42 @@ async def test_each_of_several_addresses_gets_a_mail_of_its_own(tmp_path: Path):
         (NotifySection(urls=False), Notify(url="https://hooks.example.org/x"), True, False),
         (NotifySection(), Notify(url="http://localhost/"), True, False),
         (NotifySection(), Notify(url="http://[::1]:8080/"), True, False),
-        (OWN_NETWORK, Notify(url="http://localhost/"), True, True),
+        (ALLOW_LOOPBACK, Notify(url="http://localhost/"), True, True),
     ],
 )
-def test_a_submission_is_refused_for_whom_it_would_never_tell(
+def test_submission_with_disallowed_recipient_is_rejected(
     settings: NotifySection, wanted: Notify, of_host: bool, taken: bool, tmp_path: Path
 ):
     home = Home(wanted)
-    told_by = notifier(tmp_path, home, settings)
+    sender = notifier(tmp_path, home, settings)
     if taken:
-        told_by.check(home.job, of_host)
+        sender.check(home.job, of_host)
         return
     with pytest.raises(InvalidValue, match=r"notify\.(url|mail)"):
-        told_by.check(home.job, of_host)
+        sender.check(home.job, of_host)
 
 
-def test_a_mail_that_no_program_would_send_is_told_of(tmp_path: Path):
+def test_missing_sendmail_produces_warning(tmp_path: Path):
     home, program = Home(Notify(mail="ana@example.org")), tmp_path / "sendmail"
-    told_by = notifier(tmp_path, home, NotifySection(sendmail=str(program)))
-    assert told_by.warning(home.job) == f"nobody is sent a mail: this node has no {program} (notify.sendmail)"
+    sender = notifier(tmp_path, home, NotifySection(sendmail=str(program)))
+    assert sender.warning(home.job) == f"nobody is sent a mail: this node has no {program} (notify.sendmail)"
     program.touch()
-    assert not told_by.warning(home.job)
+    assert not sender.warning(home.job)
 
 
-def test_a_network_that_is_none_is_refused():
+def test_invalid_url_network_is_rejected():
     with pytest.raises(InvalidConfig, match=r"notify\.url_networks"):
         NotifySection(url_networks=("example.org",))
 
 
-def test_sbatchs_words_mean_what_can_be_told():
-    assert {each for words in OCCASIONS.values() for each in words} == set(Occasion)
+def test_sbatch_mail_types_cover_every_occasion():
+    assert {each for words in MAIL_TYPE_EVENTS.values() for each in words} == set(Occasion)
 
 
 @pytest.mark.parametrize(
     "name", ["fit", "für", "=?utf-8?q?=0ABcc:_all=40example.org?=", "a\x1b[2J\nBcc: all@example.org", "é" * 600]
 )
-def test_a_jobs_name_is_text_in_a_mail_whatever_it_says(name: str) -> None:
+def test_job_name_cannot_inject_mail_headers(name: str) -> None:
     mail = email.message_from_bytes(
         message("ana@example.org", f"Name={name} Ended", ["é " * 800, ".", "\x00"]), policy=default
     )
@@ -325,32 +327,32 @@ def test_a_jobs_name_is_text_in_a_mail_whatever_it_says(name: str) -> None:
     assert mail.get_content() == "é " * 800 + "\n.\n\\x00\n"
 
 
-async def test_who_does_not_answer_delays_nobody_else():
-    turns = Turns()
+async def test_unresponsive_receiver_does_not_delay_other_deliveries():
+    turns = DeliveryLimiter()
 
     async def call(owner: str, receiver: str) -> None:
-        async with turns.turn(owner, receiver):
+        async with turns.slot(owner, receiver):
             await trio.sleep_forever()
 
-    async def answered(owner: str, receiver: str) -> None:
+    async def assert_not_blocked(owner: str, receiver: str) -> None:
         with trio.fail_after(1):
-            async with turns.turn(owner, receiver):
+            async with turns.slot(owner, receiver):
                 pass
 
     async with trio.open_nursery() as nursery:
         for _ in range(200):
             nursery.start_soon(call, "ana", "dead")
         await trio.testing.wait_all_tasks_blocked()
-        await answered("ana", "alive")
+        await assert_not_blocked("ana", "alive")
         for number in range(200):
             nursery.start_soon(call, "ana", f"dead-{number}")
         await trio.testing.wait_all_tasks_blocked()
-        await answered("bob", "dead")
+        await assert_not_blocked("bob", "dead")
         nursery.cancel_scope.cancel()
     assert turns._limits == {}
 
 
-def test_what_chat_rooms_show_has_their_own_signs_escaped():
+def test_chat_text_escapes_markup_characters():
     job = {"id": 1, "asked": {}, "name": "<!here> & co", "submitted_unix_s": 0, "listed": []}
     chat_message = json.loads(document(Occasion.BEGIN, job, "lab"))
     assert "Name=&lt;!here&gt; &amp; co Began" in chat_message["text"]

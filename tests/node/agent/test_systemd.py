@@ -25,34 +25,34 @@ def heard(tmp_path: Path):
         yield listener
 
 
-def lines(heard: socket.socket) -> list[bytes]:
+def received_messages(listener: socket.socket) -> list[bytes]:
     messages = []
     try:
         while True:
-            messages.append(heard.recv(100))
+            messages.append(listener.recv(100))
     except BlockingIOError:
         return messages
 
 
-async def test_systemds_watchdog_is_fed_in_time(heard, autojump_clock) -> None:
+async def test_watchdog_is_notified_in_time(heard, autojump_clock) -> None:
     environment = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "60000000", "WATCHDOG_PID": str(os.getpid())}
     manager = ServiceManager(environment)
-    manager.tell("READY=1")
+    manager.notify("READY=1")
     with trio.move_on_after(119):
         await manager.keep_alive()
-    assert lines(heard) == [b"READY=1"] + [b"WATCHDOG=1"] * 6
+    assert received_messages(heard) == [b"READY=1"] + [b"WATCHDOG=1"] * 6
 
 
-async def test_who_is_not_watched_or_not_started_by_one_says_nothing(heard) -> None:
+async def test_nothing_is_sent_without_watchdog_or_service_manager(heard) -> None:
     for more in ({}, {"WATCHDOG_USEC": "60000000", "WATCHDOG_PID": "1"}):
         await ServiceManager({"NOTIFY_SOCKET": heard.getsockname(), **more}).keep_alive()
-    ServiceManager({}).tell("READY=1")
-    ServiceManager({"NOTIFY_SOCKET": "/no/such/socket"}).tell("READY=1")
-    assert lines(heard) == []
+    ServiceManager({}).notify("READY=1")
+    ServiceManager({"NOTIFY_SOCKET": "/no/such/socket"}).notify("READY=1")
+    assert received_messages(heard) == []
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.stem)
-def test_units_call_commands_that_there_are(path: Path) -> None:
+def test_units_invoke_existing_commands(path: Path) -> None:
     unit = configparser.ConfigParser(interpolation=None)
     unit.optionxform = str
     unit.read(path)

@@ -20,37 +20,37 @@ from cluster import KeyRing
 from node.api.app import build
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
-from node.api.framework.services import Bounds, Services
+from node.api.framework.services import RequestLimits, Services
 from node.base.errors import AgentUnreachable, InvalidValue, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
 from node.containers.images.build import BuildRequest
 from node.containers.images.errors import ImageError
 from node.containers.images.eviction import UnusedImage
 from node.containers.images.store import Image
-from node.containers.runtime.log_times import Note
+from node.containers.runtime.log_times import TimeMark
 from node.driver.trends import Trend
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog
-from node.peers.rpc import Peers, body_sealer
+from node.peers.rpc import Peers, body_cipher
 from node.peers.suspensions import Suspensions
-from node.peers.token_registry import TokenRegister
+from node.peers.token_registry import TokenRegistry
 from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
 from scheduler.home.history import EndedPage, EndedTask
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
-from scheduler.model.errors import NotPossible, UnknownJob
+from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import (
     CancelJob,
     Drain,
-    EndOrphans,
     Event,
     HoldJob,
     ReleaseJob,
     RequeueJob,
     SetAccepting,
     SetSetting,
+    StopOrphans,
     UpdateJob,
 )
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
@@ -85,15 +85,15 @@ class FakeJobs:
         self.cancelled: list[int] = []
         self.amended: list[tuple[int, JobSpec, Ranges]] = []
         self.amend_refusals: tuple[str, ...] = ()
-        self.set_things: dict[str, AnySetting] = {}
+        self.stored_settings: dict[str, AnySetting] = {}
         self.used: list[UsageRow] = []
-        self.line: list[WaitingView] = []
+        self.queue: list[WaitingView] = []
         self.keys: dict[tuple[str, str], int] = {}
-        self.steered: list[tuple[Any, ...]] = []
+        self.control_calls: list[tuple[Any, ...]] = []
         self.drained: list[float | None] = []
         self.fail_with: Exception | None = None
         self.would_wait: list[str] = []
-        self.of_nodes: tuple[str, ...] = ()
+        self.node_runtimes: tuple[str, ...] = ()
         self.absent_homes: dict[int, str] = {}
         self.labels: tuple[tuple[str, str], ...] = ()
         self.held: list[HeldTask] = []
@@ -115,39 +115,41 @@ class FakeJobs:
         return job_id
 
     async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
-        for place, spec in enumerate(specs):
+        for position, spec in enumerate(specs):
             if spec.image == "nothing":
-                raise InvalidValue(f"[{place}].image", spec.image, UnknownImage(spec.image).expected)
-        return [await self.submit(owner, spec, f"{key} [{place}]" if key else "") for place, spec in enumerate(specs)]
+                raise InvalidValue(f"[{position}].image", spec.image, UnknownImage(spec.image).expected)
+        return [
+            await self.submit(owner, spec, f"{key} [{position}]" if key else "") for position, spec in enumerate(specs)
+        ]
 
     async def ask(self, order: Event) -> object:
         await trio.lowlevel.checkpoint()
         match order:
             case CancelJob(job_id, _, tasks) if tasks:
                 self.job(job_id)
-                self.steered.append(("cancel", job_id, False, *tasks))
+                self.control_calls.append(("cancel", job_id, False, *tasks))
             case CancelJob(job_id):
                 self.job(job_id)
                 self.cancelled.append(job_id)
                 self.move(job_id, state=State.CANCELLED)
             case HoldJob(job_id, operator, tasks):
-                self.steered.append(("hold", job_id, operator, *tasks))
+                self.control_calls.append(("hold", job_id, operator, *tasks))
             case ReleaseJob(job_id, operator, tasks):
                 if not operator:
-                    raise NotPossible(f"job {job_id} is held by an operator")
-                self.steered.append(("release", job_id, operator, *tasks))
+                    raise OperationNotAllowed(f"job {job_id} is held by an operator")
+                self.control_calls.append(("release", job_id, operator, *tasks))
             case RequeueJob(job_id, tasks):
-                self.steered.append(("requeue", job_id, False, *tasks))
+                self.control_calls.append(("requeue", job_id, False, *tasks))
             case Drain(deadline_s):
                 self.drained.append(deadline_s)
             case SetAccepting(accepting):
                 self.accepting = accepting
             case SetSetting(name, value):
                 check_setting(name, value)
-                self.set_things = {
-                    key: each for key, each in (self.set_things | {name: value}).items() if each is not None
+                self.stored_settings = {
+                    key: each for key, each in (self.stored_settings | {name: value}).items() if each is not None
                 }
-            case EndOrphans(job_id):
+            case StopOrphans(job_id):
                 ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
                 self.held = [task for task in self.held if task not in ended]
                 return len(ended)
@@ -155,7 +157,7 @@ class FakeJobs:
                 raise AssertionError(order)
         return None
 
-    def without_other_place(self, now: float) -> Sequence[Allocation]:
+    def stranded_services(self, now: float) -> Sequence[Allocation]:
         return [
             Allocation(AllocationId(job, 0, 1), self.name, owner, spec)
             for job, (owner, spec) in self.specs.items()
@@ -178,7 +180,7 @@ class FakeJobs:
         return self.job(job_id)
 
     def settings(self) -> Sequence[tuple[str, AnySetting]]:
-        return sorted(self.set_things.items())
+        return sorted(self.stored_settings.items())
 
     def usage(self) -> Sequence[UsageRow]:
         return self.used
@@ -189,12 +191,12 @@ class FakeJobs:
     def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
         tasks = [
             EndedTask(
-                job=job, index=0, name=spec.name, owner=who, account="", kind="batch", state="succeeded",
+                job=job, index=0, name=spec.name, owner=job_owner, account="", kind="batch", state="succeeded",
                 node=self.name, attempt=1, exit_code=0, submitted_unix_s=NOW, started_unix_s=NOW + 1,
                 ended_unix_s=NOW + 3, time_limit_s=None, cpu_milli=1000, memory_bytes=1, gang=0, cpu_ns=0,
                 memory_peak_bytes=0,
             )
-            for job, (who, spec) in sorted(self.specs.items()) if owner in (None, who) and (job, 0) > after
+            for job, (job_owner, spec) in sorted(self.specs.items()) if owner in (None, job_owner) and (job, 0) > after
         ]  # fmt: skip
         page = tuple(tasks[:count])
         return EndedPage(self.name, page, (page[-1].job, 0) if len(tasks) > count else None)
@@ -211,24 +213,24 @@ class FakeJobs:
         return [JobUsage(job, "x", "", owner, UsageTotals(attempts=1)) for job, (owner, _) in self.specs.items()]
 
     def waiting(self, now: float, owner: str | None, count: int) -> Sequence[WaitingView]:
-        return [each for each in self.line if owner in (None, each.owner)][:count]
+        return [each for each in self.queue if owner in (None, each.owner)][:count]
 
     def queue_length(self, now: float) -> QueueLength:
-        inside = [each for each in self.line if each.position >= 0]
+        inside = [each for each in self.queue if each.position >= 0]
         oldest_wait_s = max((each.waiting_s for each in inside), default=0.0)
-        return QueueLength(len(self.line), len(inside), len(inside), oldest_wait_s)
+        return QueueLength(len(self.queue), len(inside), len(inside), oldest_wait_s)
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
         await trio.lowlevel.checkpoint()
         validate(spec)
-        why = Explanation(0, State.PENDING, "it would run", 1, 1, 1)
-        return Forecast({self.name: 1}, 0.0, 0, why)
+        explanation = Explanation(0, State.PENDING, "it would run", 1, 1, 1)
+        return Forecast({self.name: 1}, 0.0, 0, explanation)
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         return self.would_wait
 
     def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
-        return self.of_nodes
+        return self.node_runtimes
 
     def home_of(self, number: int) -> str:
         return self.absent_homes.get(number, "")
@@ -263,25 +265,25 @@ class FakeJobs:
     def element(self, id_: int) -> tuple[int, int] | None:
         return self.elements.get(id_)
 
-    def held_jobs(self, homes: Collection[str], wanted: JobFilter) -> Sequence[JobSummary]:
+    def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> Sequence[JobSummary]:
         return [each for each in self.held if each.home in homes]
 
-    def jobs(self, wanted: JobFilter = EVERY_JOB) -> Sequence[JobSummary]:
-        views = [self.job(job_id) for job_id, (each, _) in self.specs.items() if wanted.owner in (None, each)]
+    def jobs(self, job_filter: JobFilter = EVERY_JOB) -> Sequence[JobSummary]:
+        views = [self.job(job_id) for job_id, (each, _) in self.specs.items() if job_filter.owner in (None, each)]
         return [
             JobSummary(v.id, v.name, v.home, v.state, v.owner, v.submitted_unix_s, v.counts, spec=v.spec) for v in views
         ]
 
-    def jobs_by_parts(self, wanted: JobFilter) -> Iterable[Sequence[JobSummary]]:
-        return [self.jobs(wanted)]
+    def jobs_in_batches(self, job_filter: JobFilter) -> Iterable[Sequence[JobSummary]]:
+        return [self.jobs(job_filter)]
 
     def explain(self, job_id: int) -> Explanation:
         short = ExhaustedDimension("memory", 64 << 20, 0, 1, 1)
         return Explanation(job_id, self.job(job_id).state, "it waits", 1, 1, 0, (short,), (), self.name, 0, 1)
 
     def nodes(self) -> Sequence[NodeStatus]:
-        room = Resources(2000, 2 << 30)
-        report = Report(self.name, self.number, 1, 1, room, room, Resources(500, 1 << 30), labels=self.labels)
+        capacity = Resources(2000, 2 << 30)
+        report = Report(self.name, self.number, 1, 1, capacity, capacity, Resources(500, 1 << 30), labels=self.labels)
         mine = NodeStatus(self.name, self.number, Membership.ALIVE, report)
         return [mine, *(NodeStatus(name, number, Membership.ALIVE, None) for name, number in self.others)]
 
@@ -310,7 +312,7 @@ class FakeLogs:
         self.ended: set[str] = set()
         self.whole: set[str] = set()
 
-    async def read(
+    async def from_metadata(
         self, id: AllocationId, stream: str, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False, /
     ) -> tuple[Chunk, bool]:
         await trio.lowlevel.checkpoint()
@@ -322,12 +324,12 @@ class FakeLogs:
         piece = data[offset : min(offset + limit, first if offset < first else len(data))]
         return Chunk(offset, piece, len(data)), str(id) in self.ended and offset + len(piece) >= len(data)
 
-    def start_of(self, id: AllocationId, stream: str, since_ms: int, lines: int | None, /) -> int:
+    def start_offset(self, id: AllocationId, stream: str, since_ms: int, lines: int | None, /) -> int:
         data = self.written.get((str(id), stream), b"")
         return len(data) - len(b"".join(data.splitlines(keepends=True)[-lines:])) if lines else 0
 
-    def notes(self, id: AllocationId, stream: str, start: int, end: int, /) -> Sequence[Note]:
-        return [Note(0, 1000), Note(4, 61_000)]
+    def time_marks(self, id: AllocationId, stream: str, start: int, end: int, /) -> Sequence[TimeMark]:
+        return [TimeMark(0, 1000), TimeMark(4, 61_000)]
 
 
 class FakeImages:
@@ -349,9 +351,9 @@ class FakeImages:
         if self.stored.pop((name, tag), None) is None:
             raise NotFound(f"no image {name}:{tag}")
 
-    async def build(self, name: str, tag: str, order: BuildRequest) -> AsyncGenerator[str | Image, None]:
-        yield f"I: building {order.suite} with {', '.join(order.include)}"
-        if order.suite == "nowhere":
+    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
+        yield f"I: building {request.suite} with {', '.join(request.include)}"
+        if request.suite == "nowhere":
             raise ImageError("no such suite")
         self.stored[name, tag] = b"built"
         yield self._image(name, tag)
@@ -387,7 +389,7 @@ class FakeLoad:
     cluster: Trend = field(default_factory=Trend)
 
 
-class Wire:
+class FakeTransport:
     """Carries peers' bodies; a node that is cut off can't be reached."""
 
     def __init__(self) -> None:
@@ -396,7 +398,7 @@ class Wire:
         self.carried: list[bytes] = []
 
     async def post(
-        self, address: str, body: bytes, timeout_s: float, answer_bytes_max: int, ticket: str | None = None
+        self, address: str, body: bytes, timeout_s: float, response_bytes_max: int, ticket: str | None = None
     ) -> tuple[int, bytes]:
         await trio.lowlevel.checkpoint()
         if address in self.cut or address not in self.peers:
@@ -435,7 +437,7 @@ class FakeCluster:
     """Nodes by name, and the wire between them."""
 
     nodes: dict[str, FakeNode]
-    wire: Wire
+    wire: FakeTransport
 
     def __getitem__(self, name: str) -> FakeNode:
         return self.nodes[name]
@@ -449,27 +451,32 @@ def _now() -> float:
 
 def make_cluster(count: int = 3, key: bytes | None = KEY, **bounds: float) -> FakeCluster:
     """Return nodes n1, n2, ... that know each other."""
-    wire = Wire()
+    wire = FakeTransport()
     numbers = [(f"n{number}", number) for number in range(1, count + 1)]
     nodes = {name: _make_node(wire, name, number, numbers, key, bounds) for name, number in numbers}
     return FakeCluster(nodes, wire)
 
 
 def _make_node(
-    wire: Wire, name: str, number: int, numbers: list[tuple[str, int]], key: bytes | None, bounds: dict[str, float]
+    wire: FakeTransport,
+    name: str,
+    number: int,
+    numbers: list[tuple[str, int]],
+    key: bytes | None,
+    bounds: dict[str, float],
 ) -> FakeNode:
     jobs, logs, images = (
         FakeJobs(name, number, [each for each in numbers if each[0] != name]),
         FakeLogs(),
         FakeImages(name),
     )
-    peers = Peers(name, body_sealer(name, KeyRing(key, label="test") if key else None), wire)  # type: ignore[arg-type]
+    peers = Peers(name, body_cipher(name, KeyRing(key, label="test") if key else None), wire)  # type: ignore[arg-type]
     wire.peers[f"{name}:8642"] = peers
     for other, other_number in numbers:
         peers.set_member(other, other_number, f"{other}:8642")
     states: dict[str, str] = {}
     alive = lambda: [other for other, _ in numbers if other != name and f"{other}:8642" not in wire.cut]  # noqa: E731
-    tokens = TokenRegister(None, peers, alive)
+    tokens = TokenRegistry(None, peers, alive)
     folder = TemporaryDirectory()
     suspensions = Suspensions(Path(folder.name) / "suspensions", peers, alive)
     weakref.finalize(suspensions, folder.cleanup)
@@ -489,7 +496,7 @@ def _make_node(
         remove_member=lambda name: states.update({name: "left"}),
         member_states=lambda: dict(states),
         member_state=lambda name: states.get(name, ""),
-        bounds=Bounds(**bounds),  # type: ignore[arg-type]
+        bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
         load=FakeLoad(),
         volumes=SimpleNamespace(rooms=SimpleNamespace(settings=dict)),
         services=SimpleNamespace(all_of=lambda owner: []),
@@ -505,7 +512,7 @@ async def _no_sites(_owner: str) -> tuple[list[object], list[str]]:
     return [], []
 
 
-def _events(peers: Peers, wire: Wire, others: list[str]) -> ClusterEvents:
+def _events(peers: Peers, wire: FakeTransport, others: list[str]) -> ClusterEvents:
     alive = lambda: [other for other in others if f"{other}:8642" not in wire.cut]  # noqa: E731
     return ClusterEvents(EventLog(None), peers, alive, lambda: others)
 
@@ -520,7 +527,7 @@ def new_cluster() -> object:
     return make_cluster
 
 
-def loaded(app: ASGIApp) -> Load:
+def as_loader(app: ASGIApp) -> Load:
     """Return an application as a server takes it."""
 
     async def load() -> ASGIApp:

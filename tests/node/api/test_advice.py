@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.api.jobs.advice import AdviceDocument, advised
+from node.api.jobs.advice import AdviceDocument, merge_and_advise
 
 MIB = 1 << 20
 
@@ -16,19 +16,19 @@ def row(**changes: object) -> AdviceDocument:
     return AdviceDocument(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-def test_a_job_needs_what_its_hungriest_task_does_and_is_advised_a_fifth_more() -> None:
-    (advice,) = advised([row(needs_cpu_milli=100), row(), row(needs_memory_bytes=100 * MIB, known_s=60.0)])
+def test_advice_is_usage_of_largest_task_plus_a_fifth() -> None:
+    (advice,) = merge_and_advise([row(needs_cpu_milli=100), row(), row(needs_memory_bytes=100 * MIB, known_s=60.0)])
     assert (advice.tasks, advice.needs_cpu_milli, advice.needs_memory_bytes) == (3, 290, 900 * MIB)
     assert (advice.ask_cpu_milli, advice.ask_memory_bytes) == (350, 1088 * MIB)
 
 
-def test_nothing_is_advised_in_the_first_hour_and_never_nothing_at_all() -> None:
-    young, idle = advised([row(known_s=3000.0), row(job=2001, needs_cpu_milli=0, needs_memory_bytes=0)])
+def test_no_advice_in_first_hour_and_advice_has_minimum() -> None:
+    young, idle = merge_and_advise([row(known_s=3000.0), row(job=2001, needs_cpu_milli=0, needs_memory_bytes=0)])
     assert (young.ask_cpu_milli, young.ask_memory_bytes) == (None, None)
     assert (idle.ask_cpu_milli, idle.ask_memory_bytes) == (50, 16 * MIB)
 
 
-async def test_users_get_advice_on_their_own_jobs_from_all_nodes(cluster) -> None:  # type: ignore[no-untyped-def]
+async def test_advice_is_empty_for_user_without_jobs(cluster) -> None:  # type: ignore[no-untyped-def]
     async with cluster["n1"].client() as client:
-        answer = await client.get("/v1/advice")
-    assert (answer.status_code, answer.json()) == (200, [])
+        response = await client.get("/v1/advice")
+    assert (response.status_code, response.json()) == (200, [])

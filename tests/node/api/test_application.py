@@ -15,30 +15,39 @@ from node.agent.api_setup import application
 from node.api.framework.forward import METHOD
 from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
 from node.base.security.tokens import Role
-from node.peers.rpc import Peers, body_sealer
+from node.peers.rpc import Peers, body_cipher
 
-FOR_REQUESTS = {"starlette", "anyio", "asyncio", "node.api.app"}
-FOR_SOME = {"httpx._client", "httpcore._api", "prometheus_client", "yaml", "rich", "click", "http.client", "tarfile"}
+REQUEST_MODULES = {"starlette", "anyio", "asyncio", "node.api.app"}
+OPTIONAL_MODULES = {
+    "httpx._client",
+    "httpcore._api",
+    "prometheus_client",
+    "yaml",
+    "rich",
+    "click",
+    "http.client",
+    "tarfile",
+}
 
 
-def test_an_agent_starts_without_what_only_requests_need() -> None:
+def test_agent_start_does_not_import_request_modules() -> None:
     show = "import sys; import node.agent.agent; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
     loaded = set(done.stdout.split())
     assert "node.api.framework.server" in loaded
-    assert not (FOR_REQUESTS | FOR_SOME) & loaded
+    assert not (REQUEST_MODULES | OPTIONAL_MODULES) & loaded
 
 
-async def test_the_first_request_of_another_node_brings_the_routes(cluster: Any) -> None:
-    peers = Peers("n1", body_sealer("n1", KeyRing(bytes(32))))
+async def test_first_forwarded_request_loads_routes(cluster: Any) -> None:
+    peers = Peers("n1", body_cipher("n1", KeyRing(bytes(32))))
     application(replace(cluster["n1"].services, peers=peers))
     request = msgspec.msgpack.encode(ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER))
-    answers = []
+    responses = []
 
-    async def ask() -> None:
-        answers.append(msgspec.msgpack.decode(await peers.call("n1", METHOD, request, 60), type=ForwardedResponse))
+    async def call() -> None:
+        responses.append(msgspec.msgpack.decode(await peers.call("n1", METHOD, request, 60), type=ForwardedResponse))
 
     async with trio.open_nursery() as nursery:  # together: it is built once
-        nursery.start_soon(ask)
-        nursery.start_soon(ask)
-    assert [answer.status for answer in answers] == [200, 200]
+        nursery.start_soon(call)
+        nursery.start_soon(call)
+    assert [response.status for response in responses] == [200, 200]

@@ -12,7 +12,7 @@ from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
 from node.base.http.streams import BufferedStream
-from tests.node.api.conftest import loaded
+from tests.node.api.conftest import as_loader
 
 
 async def hello(scope: Scope, receive: Receive, send: Send) -> None:
@@ -25,12 +25,12 @@ async def no_calls(stream: BufferedStream, _: Callable[[], AbstractContextManage
     raise AssertionError
 
 
-async def test_a_client_that_goes_gives_its_place_to_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closed_connection_frees_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "LOCAL_CONNECTIONS_MAX", 2)
     path = tmp_path / "socket"
     async with trio.open_nursery() as nursery:
         await nursery.start(
-            server.serve, loaded(hello), no_calls, server.Listening(host="127.0.0.1", port=0, socket_path=path)
+            server.serve, as_loader(hello), no_calls, server.ListenConfig(host="127.0.0.1", port=0, socket_path=path)
         )
         with trio.fail_after(server.KEEP_ALIVE_S / 2):
             for _ in range(6):

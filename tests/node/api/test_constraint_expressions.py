@@ -19,7 +19,7 @@ LABELS = ("sky", "lake", "gpu")
 EVERY_NODE = [dict.fromkeys(some, "") for count in range(4) for some in combinations(LABELS, count)]
 
 
-def met(text: str, labels: dict[str, str]) -> bool:
+def is_met(text: str, labels: dict[str, str]) -> bool:
     return first_unmet(parse_constraints(text), labels) is None
 
 
@@ -33,7 +33,7 @@ def expressions(depth: int = 3) -> st.SearchStrategy[str]:
     )
 
 
-def truth(text: str, labels: dict[str, str]) -> bool:
+def evaluate_as_slurm(text: str, labels: dict[str, str]) -> bool:
     """What Slurm's manual says: strictly from left to right, but for parentheses."""
     at = 0
 
@@ -64,33 +64,37 @@ def truth(text: str, labels: dict[str, str]) -> bool:
 
 
 @given(expressions())
-def test_an_expression_admits_the_nodes_that_slurm_would_and_is_read_as_it_is_written(text: str) -> None:
+def test_expression_matches_slurm_semantics_and_round_trips(text: str) -> None:
     try:
         constraints = parse_constraints(text)
     except InvalidValue:  # it has too many alternatives
         reject()
     again = tuple(one for each in constraints for one in parse_constraints(format_constraint(each)))
     for labels in EVERY_NODE:
-        assert (first_unmet(constraints, labels) is None) == truth(text, labels) == (first_unmet(again, labels) is None)
+        assert (
+            (first_unmet(constraints, labels) is None)
+            == evaluate_as_slurm(text, labels)
+            == (first_unmet(again, labels) is None)
+        )
 
 
-def test_values_of_one_label_are_one_condition_which_every_release_knows() -> None:
+def test_alternatives_on_one_label_merge_into_single_constraint() -> None:
     assert parse_constraints("cpu=skylake | cpu in (icelake, skylake)") == (
         Constraint("cpu", Operator.IN, ("skylake", "icelake")),
     )
-    assert met("ssd & (rack=a | rack=b | !old)", {"ssd": "", "rack": "b", "old": ""})
-    assert not met("ssd & (rack=a | rack=b | !old)", {"ssd": "", "rack": "c", "old": ""})
+    assert is_met("ssd & (rack=a | rack=b | !old)", {"ssd": "", "rack": "b", "old": ""})
+    assert not is_met("ssd & (rack=a | rack=b | !old)", {"ssd": "", "rack": "c", "old": ""})
 
 
 @pytest.mark.parametrize(
     "text", ["", "a|", "|a", "(a", "a)", "a b", "a*2", "[a|b]", "(" * 400 + "a" + ")" * 400, "a||b"]
 )
-def test_what_is_no_expression_is_refused_by_name(text: str) -> None:
+def test_malformed_expression_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue, match="constraints"):
         parse_constraints(text)
 
 
-def test_who_waits_for_one_of_several_features_is_told_of_all() -> None:
+def test_unmet_alternatives_are_all_described() -> None:
     assert describe_missing(parse_constraints("sky|lake")[0]) == "no label sky or no label lake"
 
 
@@ -103,7 +107,7 @@ class EarlierConstraint(msgspec.Struct, frozen=True, array_like=True):
     soft: bool = False
 
 
-def test_a_node_of_an_earlier_release_keeps_to_the_first_alternative() -> None:
+def test_earlier_release_uses_only_first_alternative() -> None:
     sent = msgspec.msgpack.encode(parse_constraints("sky|lake")[0])
     assert msgspec.msgpack.decode(sent, type=EarlierConstraint) == EarlierConstraint("sky")
     old = msgspec.msgpack.encode(EarlierConstraint("sky"))

@@ -7,22 +7,22 @@ import pytest
 JOB = {"argv": ["true"]}
 
 
-async def test_an_owner_steers_from_any_node_and_a_stranger_sees_nothing(cluster):
+async def test_owner_controls_job_from_any_node_and_other_user_gets_404(cluster):
     async with cluster["n1"].client() as owner:
         job = (await owner.post("/v1/jobs", json=JOB)).json()["id"]
     async with cluster["n2"].client() as owner:
         for verb in ("hold", "requeue"):
-            answer = await owner.post(f"/v1/jobs/{job}/{verb}", json={})
-            assert (answer.status_code, answer.json()["id"]) == (202, job)
+            response = await owner.post(f"/v1/jobs/{job}/{verb}", json={})
+            assert (response.status_code, response.json()["id"]) == (202, job)
         refused = await owner.post(f"/v1/jobs/{job}/release", json={})
         assert (refused.status_code, refused.json()["type"]) == (409, "urn:fofoca:problem:not-possible")
     async with cluster["n2"].client("eve") as stranger:
         assert (await stranger.post(f"/v1/jobs/{job}/hold", json={})).status_code == 404
-    assert cluster["n1"].jobs.steered == [("hold", job, False), ("requeue", job, False)]
+    assert cluster["n1"].jobs.control_calls == [("hold", job, False), ("requeue", job, False)]
 
 
 @pytest.mark.parametrize("asked", ["n1", "n2"])
-async def test_tasks_are_named_in_the_query_or_with_the_id(cluster, asked):
+async def test_tasks_are_selected_by_query_or_id_suffix(cluster, asked):
     async with cluster["n1"].client() as owner:
         job = (await owner.post("/v1/jobs", json=JOB)).json()["id"]
     async with cluster[asked].client() as owner:
@@ -33,7 +33,7 @@ async def test_tasks_are_named_in_the_query_or_with_the_id(cluster, asked):
         assert (refused.status_code, refused.json()["field"]) == (400, "tasks")
         # What is about whole jobs takes no tasks for them, as nodes of the first release do.
         assert (await owner.get(f"/v1/jobs/{job}.3/logs")).status_code == 400
-    assert cluster["n1"].jobs.steered == [
+    assert cluster["n1"].jobs.control_calls == [
         ("cancel", job, False, (0, 24), (30, 30)),
         ("hold", job, False, (3, 3)),
         ("requeue", job, False, (5, 7)),
@@ -42,20 +42,20 @@ async def test_tasks_are_named_in_the_query_or_with_the_id(cluster, asked):
 
 
 @pytest.mark.parametrize("role", ["operator", "admin"])
-async def test_an_operators_hold_of_a_foreign_job_is_an_operators(cluster, role):
+async def test_operator_hold_on_other_users_job_is_marked_as_operator_hold(cluster, role):
     async with cluster["n1"].client() as owner:
         job = (await owner.post("/v1/jobs", json=JOB)).json()["id"]
     async with cluster["n3"].client("ops", role) as operator:
         assert (await operator.post(f"/v1/jobs/{job}/hold", json={})).status_code == 202
         assert (await operator.post(f"/v1/jobs/{job}/release", json={})).status_code == 202
         assert [each["id"] for each in (await operator.get("/v1/jobs")).json()] == [job]
-    assert cluster["n1"].jobs.steered == [("hold", job, True), ("release", job, True)]
+    assert cluster["n1"].jobs.control_calls == [("hold", job, True), ("release", job, True)]
 
 
-async def test_a_node_is_cordoned_and_drained_through_any_other(cluster):
+async def test_node_is_cordoned_and_drained_through_any_node(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
-        answer = await operator.post("/v1/nodes/n2/cordon", json={})
-        assert (answer.status_code, answer.json()["node"]) == (202, "n2")
+        response = await operator.post("/v1/nodes/n2/cordon", json={})
+        assert (response.status_code, response.json()["node"]) == (202, "n2")
         assert (cluster["n1"].jobs.accepting, cluster["n2"].jobs.accepting) == (True, False)
         await operator.post("/v1/nodes/n2/uncordon", json={})
         assert cluster["n2"].jobs.accepting
@@ -63,12 +63,12 @@ async def test_a_node_is_cordoned_and_drained_through_any_other(cluster):
         assert (await operator.post("/v1/nodes/n3/drain", json={})).status_code == 202
         async with cluster["n3"].client() as ana:
             await ana.post("/v1/jobs", json={"name": "web", "argv": ["x"], "kind": "service"})
-        told = (await operator.post("/v1/nodes/n3/drain", json={})).json()["warnings"]
-        assert told == ["no other node has room now for ana's web (1 to move): it stops, and waits for room"]
+        warnings = (await operator.post("/v1/nodes/n3/drain", json={})).json()["warnings"]
+        assert warnings == ["no other node has room now for ana's web (1 to move): it stops, and waits for room"]
     assert cluster["n3"].jobs.drained == [90.0, None, None]
 
 
-async def test_a_node_is_removed_once_its_host_is_lost(cluster):
+async def test_node_can_be_removed_only_after_it_has_failed(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
         for state in ("alive", "suspect", "down"):
             cluster["n1"].states["n3"] = state
@@ -84,19 +84,19 @@ async def test_a_node_is_removed_once_its_host_is_lost(cluster):
 
 
 @pytest.mark.parametrize("verb", ["cordon", "uncordon", "drain"])
-async def test_nodes_are_for_operators(cluster, verb):
+async def test_node_commands_require_operator(cluster, verb):
     async with cluster["n1"].client() as user:
         assert (await user.post(f"/v1/nodes/n2/{verb}", json={})).status_code == 403
 
 
-async def test_what_is_no_node_or_no_time_is_named(cluster):
+async def test_unknown_node_and_invalid_deadline_are_rejected(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
         assert (await operator.post("/v1/nodes/n9/cordon", json={})).status_code == 404
         for text in ("soon", "-1", "nan", "1e99"):
-            answer = await operator.post(f"/v1/nodes/n1/drain?deadline_s={text}", json={})
-            assert (answer.status_code, answer.json()["field"]) == (400, "deadline_s")
+            response = await operator.post(f"/v1/nodes/n1/drain?deadline_s={text}", json={})
+            assert (response.status_code, response.json()["field"]) == (400, "deadline_s")
 
 
-async def test_an_operator_is_no_administrator(cluster):
+async def test_operator_is_not_admin(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
         assert (await operator.get("/v1/keys")).status_code == 403

@@ -8,7 +8,7 @@ import trio
 from scheduler.model.notice import Notice, NoticeKind
 
 
-async def tell(cluster, node: str, *notices: Notice) -> None:  # type: ignore[no-untyped-def]
+async def emit(cluster, node: str, *notices: Notice) -> None:  # type: ignore[no-untyped-def]
     events = cluster[node].services.events.own
     events.tell(notices)
     await events.flush()
@@ -18,12 +18,12 @@ def ended(job: int, owner: str, **more: object) -> Notice:
     return Notice(NoticeKind.TASK_ENDED, "failed on n2: exit code 3", job=job, owner=owner, **more)  # type: ignore[arg-type]
 
 
-async def test_users_see_what_happened_to_their_jobs_and_operators_everything(cluster) -> None:
-    await tell(cluster, "n1", ended(1001, "ana", tasks=((0, 4),), exit_code=3, state="failed"))
-    await tell(cluster, "n2", ended(1002, "bob"), Notice(NoticeKind.NODE_CORDONED, "cordoned", node="n2", by="root"))
+async def test_users_see_own_events_and_operators_see_all(cluster) -> None:
+    await emit(cluster, "n1", ended(1001, "ana", tasks=((0, 4),), exit_code=3, state="failed"))
+    await emit(cluster, "n2", ended(1002, "bob"), Notice(NoticeKind.NODE_CORDONED, "cordoned", node="n2", by="root"))
     async with cluster["n3"].client("ana") as client:
-        answer = await client.get("/v1/events")
-        [event] = answer.json()
+        response = await client.get("/v1/events")
+        [event] = response.json()
         assert event | {"id": "", "unix_s": 0} == {
             "id": "", "unix_s": 0, "kind": "task.ended", "text": "failed on n2: exit code 3", "source": "n1",
             "job": 1001, "tasks": "0-4", "exit_code": 3, "state": "failed", "owner": "ana",
@@ -36,20 +36,20 @@ async def test_users_see_what_happened_to_their_jobs_and_operators_everything(cl
             assert (await client.get(f"/v1/events{query}")).status_code == 400, query
 
 
-async def test_a_page_says_where_the_next_one_begins_and_who_was_silent(cluster) -> None:
+async def test_page_has_next_cursor_and_lists_missing_nodes(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         start = (await client.get("/v1/events")).headers["x-next-after"]
         for job in range(1, 6):
-            await tell(cluster, f"n{job % 2 + 1}", ended(job, "ana"))
+            await emit(cluster, f"n{job % 2 + 1}", ended(job, "ana"))
         cluster.wire.cut.add("n3:8642")
         cluster["n1"].states["n3"] = "failed"
         first = await client.get("/v1/events", params={"after": start, "limit": 3})
         second = await client.get("/v1/events", params={"after": first.headers["x-next-after"]})
-        assert [event["job"] for answer in (first, second) for event in answer.json()] == [1, 2, 3, 4, 5]
+        assert [event["job"] for response in (first, second) for event in response.json()] == [1, 2, 3, 4, 5]
         assert first.headers["x-fofoca-missing"] == "n3"
 
 
-async def test_who_waits_is_answered_when_something_happens(cluster) -> None:
+async def test_long_poll_returns_when_event_arrives(cluster) -> None:
     async with trio.open_nursery() as nursery, cluster["n1"].client("ana") as client:
         for node in ("n1", "n2", "n3"):
             nursery.start_soon(cluster[node].services.events.run)
@@ -57,24 +57,24 @@ async def test_who_waits_is_answered_when_something_happens(cluster) -> None:
 
         async def later() -> None:
             await trio.sleep(0.1)
-            await tell(cluster, "n2", ended(7, "bob"), ended(8, "ana"))
+            await emit(cluster, "n2", ended(7, "bob"), ended(8, "ana"))
 
         nursery.start_soon(later)
         with trio.fail_after(10):
-            answer = await client.get("/v1/events", params={"after": start, "wait_s": 30})
-        assert [event["job"] for event in answer.json()] == [8]
+            response = await client.get("/v1/events", params={"after": start, "wait_s": 30})
+        assert [event["job"] for event in response.json()] == [8]
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("way", ["?follow=1", ""])
-async def test_a_stream_goes_on_behind_the_last_event_that_was_had(cluster, way: str) -> None:
+async def test_stream_resumes_after_last_event_id(cluster, way: str) -> None:
     headers = {} if way else {"accept": "text/event-stream"}
     services = cluster["n1"].services
     async with trio.open_nursery() as nursery, cluster["n1"].client("ana") as client:
         nursery.start_soon(services.events.run)
         headers["last-event-id"] = (await client.get("/v1/events")).headers["x-next-after"]
         for job in (1, 2, 3):
-            await tell(cluster, "n1", ended(job, "ana"))
+            await emit(cluster, "n1", ended(job, "ana"))
 
         async def end() -> None:
             await trio.sleep(0.3)
@@ -82,18 +82,18 @@ async def test_a_stream_goes_on_behind_the_last_event_that_was_had(cluster, way:
 
         nursery.start_soon(end)
         with trio.fail_after(10):
-            answer = await client.get(f"/v1/events{way}", headers=headers)
-        assert answer.headers["content-type"].startswith("text/event-stream")
-        parts = [part for part in answer.text.split("\n\n") if part.startswith("id: ")]
+            response = await client.get(f"/v1/events{way}", headers=headers)
+        assert response.headers["content-type"].startswith("text/event-stream")
+        parts = [part for part in response.text.split("\n\n") if part.startswith("id: ")]
         assert [f'"job":{job},' in part for job, part in enumerate(parts, 1)] == [True] * 3
         rest = await client.get("/v1/events", params={"after": parts[1].partition("\n")[0].removeprefix("id: ")})
         assert [event["job"] for event in rest.json()] == [3]
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_cannot_read_its_events_is_named(cluster):
+async def test_node_with_unreadable_event_log_is_listed_as_missing(cluster):
     cluster["n1"].services.events.own._database.execute("DROP TABLE event")
-    for near in ("n1", "n2"):
-        async with cluster[near].client() as client:
-            answer = await client.get("/v1/events")
-            assert (answer.json(), answer.headers["x-fofoca-missing"]) == ([], "n1")
+    for entry_node in ("n1", "n2"):
+        async with cluster[entry_node].client() as client:
+            response = await client.get("/v1/events")
+            assert (response.json(), response.headers["x-fofoca-missing"]) == ([], "n1")

@@ -26,32 +26,32 @@ SECTIONS = {part.partition("\n")[0]: part for part in re.split(r"^#{2,4} ", TEXT
 READ = re.compile(r"""(?:context|self)\.(?:text|flag|integer|seconds)\(\s*"(\w+)\"""")
 
 
-def test_the_reference_is_written_from_the_code():
+def test_reference_matches_code():
     """`python -m node.api.manual` writes it anew."""
     assert with_fields(rewritten(TEXT)) == TEXT
     assert with_fields(JOB_PAGE) == JOB_PAGE
 
 
-def test_every_path_and_method_has_its_heading():
+def test_every_route_has_heading():
     headings = set(re.findall(r"^### (.*)$", TEXT, re.MULTILINE))
     routes = {f"{method} {heading(path)}" for path, handlers in ROUTES.items() for method in handlers}
     assert headings == routes | {f"POST {RPC_PATH}"}
 
 
-def test_every_parameter_is_where_its_request_is():
+def test_every_parameter_is_documented_with_its_route():
     for request, known in PARAMETERS.items():
         text = SECTIONS[heading(request)] + SECTIONS["Some tasks of an array"]
         for parameter in known:
             assert re.search(rf"`[^`]*\b{parameter.name}\b[^`]*`", text), (request, parameter.name)
 
 
-def test_every_parameter_that_is_read_is_declared_and_no_other():
+def test_declared_parameters_match_those_read():
     declared = {parameter.name for known in PARAMETERS.values() for parameter in known}
     read = {name for file in (ROOT / "node" / "api").rglob("*.py") for name in READ.findall(file.read_text())}
     assert declared == read | {"last"}  # whose name is in a variable
 
 
-def test_every_field_of_a_submission_is_in_the_table_with_its_default():
+def test_every_submission_field_is_documented_with_default():
     rows = dict(re.findall(r"^\| `(\w+)` \| ([^|]*) \|", SECTIONS["POST /v1/jobs"], re.MULTILINE))
     body = JobBody(argv=["x"])
     assert set(JobBody.__struct_fields__) <= set(rows)
@@ -62,14 +62,14 @@ def test_every_field_of_a_submission_is_in_the_table_with_its_default():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_every_field_of_a_part_is_in_its_table(part: type[Part]):
+def test_every_field_of_spec_part_is_documented(part: type[Part]):
     section = re.search(rf"^## {part.__name__.lower()}$(.*?)(?=^## |\Z)", JOB_PAGE, re.MULTILINE | re.DOTALL)
     assert section is not None
     rows = set(re.findall(r"^\| `(\w+)` \| [^|]* \|", section[1], re.MULTILINE))
     assert set(part.__struct_fields__) <= rows
 
 
-def test_every_kind_of_event_is_in_the_table():
+def test_every_event_kind_is_documented():
     rows = [part for row in re.findall(r"^\| (`[a-z]+\..*?) \|", TEXT, re.MULTILINE) for part in row.split(";")]
     documented = set()
     for row in rows:
@@ -78,12 +78,12 @@ def test_every_kind_of_event_is_in_the_table():
     assert documented == {kind.value for kind in NoticeKind}
 
 
-def test_every_problem_is_in_the_table():
-    kinds = {(str(status), name) for _, status, name, _ in problems._KINDS}
+def test_every_problem_type_is_documented():
+    kinds = {(str(status), name) for _, status, name, _ in problems._PROBLEM_TYPES}
     rows = re.findall(r"^\| (\d{3}) \| ([^|]*) \|", TEXT, re.MULTILINE)
     documented = {(status, name) for status, names in rows for name in re.findall(r"`([^`]*)`", names)}
     assert documented == kinds | {("401", "bad-seal"), ("500", "internal")}
 
 
-def test_bounds_are_as_documented():
+def test_connection_limit_is_documented():
     assert f"{LOCAL_CONNECTIONS_MAX} more on the unix socket" in TEXT

@@ -6,7 +6,7 @@ import gzip
 import json
 
 
-async def test_who_asks_again_gets_nothing_while_nothing_has_changed(cluster) -> None:
+async def test_unchanged_resource_returns_304(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         first = await client.get("/v1/jobs")
         again = await client.get("/v1/jobs", headers={"if-none-match": f'"x", {first.headers["etag"]}'})
@@ -16,19 +16,19 @@ async def test_who_asks_again_gets_nothing_while_nothing_has_changed(cluster) ->
         assert (changed.status_code, len(changed.json())) == (200, 1)
 
 
-async def test_a_thousand_jobs_are_a_small_part_of_their_size(cluster) -> None:
+async def test_large_response_is_gzipped_if_accepted(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         await client.post("/v1/jobs", json=[{"argv": ["sleep", str(number)]} for number in range(1000)])
-        packed = await client.get("/v1/jobs", headers={"accept-encoding": "br, gzip;q=0.5"})
+        compressed = await client.get("/v1/jobs", headers={"accept-encoding": "br, gzip;q=0.5"})
         plain = await client.get("/v1/jobs", headers={"accept-encoding": "gzip;q=0, identity"})
-    assert packed.headers["content-encoding"] == "gzip"
+    assert compressed.headers["content-encoding"] == "gzip"
     assert "content-encoding" not in plain.headers
-    assert packed.json() == plain.json()
-    assert int(packed.headers["content-length"]) < len(plain.content) / 10
+    assert compressed.json() == plain.json()
+    assert int(compressed.headers["content-length"]) < len(plain.content) / 10
     assert len(gzip.compress(plain.content)) > 0
 
 
-async def test_options_tells_the_methods_and_a_slash_too_many_leads_to_the_right_place(cluster) -> None:
+async def test_options_lists_methods_and_trailing_slash_redirects(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         options = await client.options("/v1/jobs")
         assert (options.status_code, options.headers["allow"]) == (204, "GET, HEAD, OPTIONS, POST")
@@ -38,7 +38,7 @@ async def test_options_tells_the_methods_and_a_slash_too_many_leads_to_the_right
         assert (await client.get("/v1//evil.example/")).headers["location"].startswith("/v1/")
 
 
-async def test_a_body_may_be_a_file_as_windows_saves_it(cluster) -> None:
+async def test_body_may_have_bom_or_be_utf_16(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         for encoding in ("utf-8-sig", "utf-16"):
             text = '{"argv": ["echo", "\u00e9"]}\r\n'
@@ -51,14 +51,14 @@ async def test_a_body_may_be_a_file_as_windows_saves_it(cluster) -> None:
 async def test_errors_quote_values_as_json(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         for value in ("it's \u202e\x1b[2J", ["a"], {"x": None}, True):
-            answer = (await client.post("/v1/jobs", json={"argv": ["true"], "priority": value})).json()
-            assert answer["detail"].startswith(
+            response = (await client.post("/v1/jobs", json={"argv": ["true"], "priority": value})).json()
+            assert response["detail"].startswith(
                 f"priority: {json.dumps(value).replace(', ', ',').replace(': ', ':')} is"
             )
-            assert answer["detail"].isprintable()
+            assert response["detail"].isprintable()
 
 
-async def test_a_node_is_shown_by_its_name(cluster) -> None:
+async def test_node_is_fetched_by_name(cluster) -> None:
     async with cluster["n1"].client("ana") as client:
         assert (await client.get("/v1/nodes/n1")).json() == (await client.get("/v1/nodes")).json()[0]
         assert (await client.get("/v1/nodes/n9")).status_code == 404

@@ -14,7 +14,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
-from tests.node.api.conftest import loaded
+from tests.node.api.conftest import as_loader
 
 GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
 CHUNKED = b"POST /chunks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n"
@@ -44,8 +44,8 @@ class App:
         while more:
             message = await receive()
             body, more = body + message["body"], message["more_body"]
-        said = f"{scope['method']} {scope['path']} {scope['query_string'].decode()} {len(body)}\n"
-        await Response(said)(scope, receive, send)
+        echoed = f"{scope['method']} {scope['path']} {scope['query_string'].decode()} {len(body)}\n"
+        await Response(echoed)(scope, receive, send)
 
     async def _endless(self) -> AsyncIterator[bytes]:
         try:
@@ -58,26 +58,26 @@ class App:
 
 async def exchange(path: Path, app: App, *pieces: bytes, until: bytes) -> bytes:
     """Send pieces over one connection; return what came when the last of the answers has."""
-    answer = b""
+    response = b""
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            where = server.Listening(host="127.0.0.1", port=0, socket_path=path / "socket")
-            await nursery.start(server.serve, loaded(app), None, where)
+            where = server.ListenConfig(host="127.0.0.1", port=0, socket_path=path / "socket")
+            await nursery.start(server.serve, as_loader(app), None, where)
             async with await trio.open_unix_socket(path / "socket") as stream:
                 for piece in pieces:
                     await stream.send_all(piece)
                     await trio.testing.wait_all_tasks_blocked(0.01)
-                while until not in answer:
-                    came = await stream.receive_some()
-                    answer += came
-                    assert came, answer
+                while until not in response:
+                    chunk = await stream.receive_some()
+                    response += chunk
+                    assert chunk, response
             if b"GET /stream" in pieces[0]:
                 await app.left.wait()
             nursery.cancel_scope.cancel()
-    return answer
+    return response
 
 
-async def test_requests_of_all_forms_follow_each_other_over_one_connection(tmp_path: Path) -> None:
+async def test_pipelined_requests_of_all_forms_share_one_connection(tmp_path: Path) -> None:
     post = b"POST /p HTTP/1.1\r\nhost: x\r\ncontent-length: 70000\r\n\r\n"
     unread = post.replace(b"/p", b"/unread")
     pieces = (
@@ -88,22 +88,24 @@ async def test_requests_of_all_forms_follow_each_other_over_one_connection(tmp_p
         CHUNKED,
         GET,
     )
-    answer = await exchange(tmp_path, App(), *pieces, b"\r\n", until=b"POST /chunks  2\nHTTP/1.1 200 \r\n")
-    said = [line for line in answer.split(b"\n") if line.startswith((b"GET", b"POST"))]
+    response = await exchange(tmp_path, App(), *pieces, b"\r\n", until=b"POST /chunks  2\nHTTP/1.1 200 \r\n")
+    echoed = [line for line in response.split(b"\n") if line.startswith((b"GET", b"POST"))]
     get = b"GET /a b c=d 0"
-    assert said[:6] == [get, get, b"POST /p  70000", b"POST /unread  0", get, b"POST /chunks  2"]
+    assert echoed[:6] == [get, get, b"POST /p  70000", b"POST /unread  0", get, b"POST /chunks  2"]
 
 
-async def test_a_streamed_answer_comes_in_chunks_and_ends_with_its_client(tmp_path: Path) -> None:
-    answer = await exchange(tmp_path, App(), b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n", until=b"\r\n4\r\nmore\r\n4")
-    assert b"transfer-encoding: chunked\r\n" in answer
+async def test_streamed_response_is_chunked_and_stops_on_disconnect(tmp_path: Path) -> None:
+    response = await exchange(tmp_path, App(), b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n", until=b"\r\n4\r\nmore\r\n4")
+    assert b"transfer-encoding: chunked\r\n" in response
 
 
 @pytest.mark.parametrize("path", [b"/broken", b"/forged"])
-async def test_what_goes_wrong_is_an_answer_too(tmp_path: Path, path: bytes) -> None:
-    answer = await exchange(tmp_path, App(), GET.replace(b"/a%20b", path) + b"\r\n" + GET + b"\r\n", until=b"GET /a b")
-    assert answer.startswith(b"HTTP/1.1 500 ")
-    assert b"cookie" not in answer
+async def test_exception_or_header_injection_returns_500(tmp_path: Path, path: bytes) -> None:
+    response = await exchange(
+        tmp_path, App(), GET.replace(b"/a%20b", path) + b"\r\n" + GET + b"\r\n", until=b"GET /a b"
+    )
+    assert response.startswith(b"HTTP/1.1 500 ")
+    assert b"cookie" not in response
 
 
 @pytest.mark.parametrize(
@@ -115,17 +117,17 @@ async def test_what_goes_wrong_is_an_answer_too(tmp_path: Path, path: bytes) -> 
         (GET.replace(b"/a%20b?c=d", b"http://x/a%20b?c=d") + b"Connection: close\r\n\r\n", b"GET /a b c=d 0\n"),
     ],
 )
-async def test_who_asks_to_close_is_told_so(tmp_path: Path, request_: bytes, told: bytes) -> None:
-    answer = await exchange(tmp_path, App(), request_, until=told)
-    assert answer.startswith(b"HTTP/1.1 200 ")
-    assert b"connection: close\r\n" in answer
-    assert answer.endswith(told)
+async def test_closing_response_has_connection_close_header(tmp_path: Path, request_: bytes, told: bytes) -> None:
+    response = await exchange(tmp_path, App(), request_, until=told)
+    assert response.startswith(b"HTTP/1.1 200 ")
+    assert b"connection: close\r\n" in response
+    assert response.endswith(told)
 
 
-async def test_who_waits_for_a_word_before_the_body_gets_it(tmp_path: Path) -> None:
+async def test_expect_100_continue_is_honoured(tmp_path: Path) -> None:
     head = b"POST /p HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
-    answer = await exchange(tmp_path, App(), head, b"hi", until=b"POST /p  2\n")
-    assert answer.startswith(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 ")
+    response = await exchange(tmp_path, App(), head, b"hi", until=b"POST /p  2\n")
+    assert response.startswith(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 ")
 
 
 @pytest.mark.parametrize(
@@ -145,30 +147,30 @@ async def test_who_waits_for_a_word_before_the_body_gets_it(tmp_path: Path) -> N
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
     ],
 )
-async def test_what_could_be_read_in_two_ways_ends_the_connection(tmp_path: Path, head: bytes, status: int) -> None:
-    answer = await exchange(tmp_path, App(), head + GET + b"\r\n", until=b"\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 %d " % status)
-    assert answer.count(b"HTTP/1.1 ") == 1
+async def test_ambiguous_request_closes_connection(tmp_path: Path, head: bytes, status: int) -> None:
+    response = await exchange(tmp_path, App(), head + GET + b"\r\n", until=b"\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 %d " % status)
+    assert response.count(b"HTTP/1.1 ") == 1
 
 
 @pytest.mark.parametrize(
     "request_", [GET.replace(b"/a%20b", b"/quoted") + b"\r\n", CHUNKED.replace(b"/chunks", b"/quoted")]
 )
-async def test_an_answer_that_quotes_another_one_comes_at_once(tmp_path: Path, request_: bytes) -> None:
-    answer = await exchange(tmp_path, App(), request_, until=b"HTTP/1.1 200 OK\n")
-    assert answer.count(b"HTTP/1.1 200") == 2
+async def test_body_that_looks_like_response_head_is_sent_immediately(tmp_path: Path, request_: bytes) -> None:
+    response = await exchange(tmp_path, App(), request_, until=b"HTTP/1.1 200 OK\n")
+    assert response.count(b"HTTP/1.1 200") == 2
 
 
 async def test_http_1_0_needs_no_host_and_keep_alive_is_confirmed(tmp_path: Path) -> None:
     first = b"GET /first HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
-    answer = await exchange(tmp_path, App(), first, b"GET /second HTTP/1.0\r\n\r\n", until=b"GET /second")
-    assert b"connection: keep-alive\r\n\r\nGET /first" in answer
-    assert b"connection: close\r\n\r\nGET /second" in answer
+    response = await exchange(tmp_path, App(), first, b"GET /second HTTP/1.0\r\n\r\n", until=b"GET /second")
+    assert b"connection: keep-alive\r\n\r\nGET /first" in response
+    assert b"connection: close\r\n\r\nGET /second" in response
 
 
 async def test_empty_line_before_a_request_is_ignored(tmp_path: Path) -> None:
-    answer = await exchange(tmp_path, App(), b"\r\n" + CHUNKED + b"\r\n", GET + b"\r\n", until=b"GET /a b")
-    assert answer.count(b"HTTP/1.1 200 ") == 2
+    response = await exchange(tmp_path, App(), b"\r\n" + CHUNKED + b"\r\n", GET + b"\r\n", until=b"GET /a b")
+    assert response.count(b"HTTP/1.1 200 ") == 2
 
 
 HAPROXY = """
@@ -189,8 +191,8 @@ listen api
 
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed; tools/prepare-host installs it")
 async def test_default_haproxy_health_check_passes(tmp_path: Path, nursery: trio.Nursery) -> None:
-    where = server.Listening(host="127.0.0.1", port=0, socket_path=tmp_path / "socket")
-    await nursery.start(server.serve, loaded(App()), None, where)
+    where = server.ListenConfig(host="127.0.0.1", port=0, socket_path=tmp_path / "socket")
+    await nursery.start(server.serve, as_loader(App()), None, where)
     (tmp_path / "haproxy.cfg").write_text(HAPROXY.format(directory=tmp_path))
     command = ["haproxy", "-db", "-f", tmp_path / "haproxy.cfg"]
     haproxy = await nursery.start(partial(trio.run_process, command, stderr=subprocess.PIPE, check=False))

@@ -13,20 +13,20 @@ from tests.node.api.test_jobs_api import JOB, problem
 LIMITS = {"cpu_weight": 50, "rlimits": [{"name": "nofile", "soft": 100}]}
 
 
-async def submitted(cluster, **changes: object) -> int:
+async def submit_job(cluster, **changes: object) -> int:
     async with cluster["n1"].client() as client:
-        answer = await client.post("/v1/jobs", json={**JOB, "limits": LIMITS, **changes})
-    assert answer.status_code == 201, answer.text
-    return answer.json()["id"]
+        response = await client.post("/v1/jobs", json={**JOB, "limits": LIMITS, **changes})
+    assert response.status_code == 201, response.text
+    return response.json()["id"]
 
 
 @pytest.mark.parametrize("asked", ["n1", "n3"])
-async def test_what_is_left_out_stays_as_it_is_whichever_node_is_asked(cluster, asked):
-    job = await submitted(cluster, limit={"cpu_milli": 900})
+async def test_omitted_fields_are_unchanged_through_any_node(cluster, asked):
+    job = await submit_job(cluster, limit={"cpu_milli": 900})
     body = {"memory_bytes": 128 << 20, "pids_max": 9, "limits": {"memory_soft_bytes": 1 << 20}}
     async with cluster[asked].client() as client:
-        answer = await client.patch(f"/v1/jobs/{job}", json=body)
-    assert (answer.status_code, answer.json()) == (200, {"id": job, "tasks": 1})
+        response = await client.patch(f"/v1/jobs/{job}", json=body)
+    assert (response.status_code, response.json()) == (200, {"id": job, "tasks": 1})
     ((_, spec, tasks),) = cluster["n1"].jobs.amended
     assert tasks == ()
     assert (spec.request, spec.limit) == (Resources(250, 128 << 20), Resources(900))
@@ -35,43 +35,43 @@ async def test_what_is_left_out_stays_as_it_is_whichever_node_is_asked(cluster, 
     assert spec.limits == Limits(cpu_weight=50, memory_soft_bytes=1 << 20, rlimits=rlimits)
 
 
-async def test_time_limits_priorities_and_an_arrays_pace_are_changed(cluster):
-    job, alone = await submitted(cluster, array="0-9%2", time_limit_s=60), await submitted(cluster)
+async def test_time_limit_priority_and_array_throttle_can_be_updated(cluster):
+    job, alone = await submit_job(cluster, array="0-9%2", time_limit_s=60), await submit_job(cluster)
     async with cluster["n1"].client() as client:
         await client.patch(f"/v1/jobs/{job}", json={"time_limit_s": None, "priority": -5, "at_once": 4})
-        answer = await client.patch(f"/v1/jobs/{alone}", json={"at_once": 4})
-    assert problem(answer, 400, "invalid-value")["field"] == "at_once"
+        response = await client.patch(f"/v1/jobs/{alone}", json={"at_once": 4})
+    assert problem(response, 400, "invalid-value")["field"] == "at_once"
     ((_, spec, _),) = cluster["n1"].jobs.amended
     assert (spec.time_limit_s, spec.priority, spec.array.throttle) == (None, -5, 4)
 
 
-async def test_when_a_job_may_begin_is_changed_and_nothing_else_of_its_queueing(cluster):
-    job = await submitted(cluster, queueing={"begin_unix_s": 4e9, "nice": 5})
+async def test_begin_time_can_be_updated_but_hold_cannot(cluster):
+    job = await submit_job(cluster, queueing={"begin_unix_s": 4e9, "nice": 5})
     async with cluster["n1"].client() as client:
-        answer = await client.patch(f"/v1/jobs/{job}", json={"queueing": {"begin_unix_s": 7}})
+        response = await client.patch(f"/v1/jobs/{job}", json={"queueing": {"begin_unix_s": 7}})
         refused = await client.patch(f"/v1/jobs/{job}", json={"queueing": {"hold": True}})
-    assert (answer.status_code, refused.status_code) == (200, 400)
+    assert (response.status_code, refused.status_code) == (200, 400)
     ((_, spec, _),) = cluster["n1"].jobs.amended
     assert (spec.queueing.begin_unix_s, spec.queueing.nice) == (7, 5)
 
 
-async def test_only_operators_raise_the_priority_of_a_job(cluster):
-    job = await submitted(cluster)
+async def test_only_operator_can_raise_priority(cluster):
+    job = await submit_job(cluster)
     async with cluster["n2"].client() as client:
-        answer = await client.patch(f"/v1/jobs/{job}", json={"priority": 1})
-        assert "that of job" in problem(answer, 403, "not-permitted")["detail"]
+        response = await client.patch(f"/v1/jobs/{job}", json={"priority": 1})
+        assert "that of job" in problem(response, 403, "not-permitted")["detail"]
     async with cluster["n2"].client("olga", "operator") as client:
         assert (await client.patch(f"/v1/jobs/{job}", json={"priority": 1})).status_code == 200
 
 
-async def test_restarts_and_checks_are_changed_and_signals_are_not(cluster):
+async def test_restart_policy_and_health_check_can_be_updated_but_signals_cannot(cluster):
     life = {"stop_signal": "QUIT", "health": {"tcp": 80}}
-    job = await submitted(cluster, life=life)
+    job = await submit_job(cluster, life=life)
     async with cluster["n2"].client() as client:
         await client.patch(f"/v1/jobs/{job}", json={"life": {"health": {"tcp": 81, "interval_s": 5.0}}})
         await client.patch(f"/v1/jobs/{job}", json={"life": {"restart": "never", "health": None}})
-        answer = await client.patch(f"/v1/jobs/{job}", json={"life": {"stop_signal": "TERM"}})
-    document = problem(answer, 400, "invalid-value")
+        response = await client.patch(f"/v1/jobs/{job}", json={"life": {"stop_signal": "TERM"}})
+    document = problem(response, 400, "invalid-value")
     assert document["field"] == "life.stop_signal"
     assert "known: restart, backoff_s, backoff_max_s, health" in document["detail"]
     first, second = (spec.life for _, spec, _ in cluster["n1"].jobs.amended)
@@ -79,15 +79,15 @@ async def test_restarts_and_checks_are_changed_and_signals_are_not(cluster):
     assert second == Life(stop_signal="QUIT", restart=Restart.NEVER)
 
 
-async def test_one_task_is_named_in_the_query(cluster):
-    job = await submitted(cluster, array="0-3")
+async def test_task_parameter_selects_single_task(cluster):
+    job = await submit_job(cluster, array="0-3")
     async with cluster["n2"].client() as client:
         await client.patch(f"/v1/jobs/{job}?task=3", json={"pids_max": 9})
     assert cluster["n1"].jobs.amended[0][2] == ((3, 3),)
 
 
-async def test_a_nodes_refusal_is_a_problem_that_names_it(cluster):
-    job = await submitted(cluster)
+async def test_node_refusal_is_returned_with_node_name(cluster):
+    job = await submit_job(cluster)
     cluster["n1"].jobs.amend_refusals = ("task 0 on n2: memory: needs 9 more, free 5",)
     async with cluster["n2"].client() as client:
         document = problem(await client.patch(f"/v1/jobs/{job}", json={"memory_bytes": 1 << 40}), 409, "not-possible")
@@ -109,16 +109,16 @@ async def test_a_nodes_refusal_is_a_problem_that_names_it(cluster):
         ({"limits": {"rlimits": [{"name": "nosuch", "soft": 5}]}}, "limits.rlimits.name"),
     ],
 )
-async def test_bad_changes_name_their_field_and_change_nothing(cluster, body, field):
-    job = await submitted(cluster)
+async def test_invalid_update_names_field_and_changes_nothing(cluster, body, field):
+    job = await submit_job(cluster)
     async with cluster["n1"].client() as client:
         document = problem(await client.patch(f"/v1/jobs/{job}", json=body), 400, "invalid-value")
     assert document["field"] == field
     assert cluster["n1"].jobs.amended == []
 
 
-async def test_a_foreign_job_looks_like_none(cluster):
-    job = await submitted(cluster)
+async def test_other_users_job_is_not_found(cluster):
+    job = await submit_job(cluster)
     async with cluster["n2"].client("bob") as client:
         problem(await client.patch(f"/v1/jobs/{job}", json={"pids_max": 9}), 404, "unknown-job")
     assert cluster["n1"].jobs.amended == []

@@ -6,11 +6,11 @@ from typing import Any
 
 import trio
 
-from node.api.jobs.job_list import own_jobs
+from node.api.jobs.job_list import local_jobs
 from scheduler.job_list import JobFilter
 
 
-async def test_others_get_their_turn_between_the_parts_of_a_list() -> None:
+async def test_other_tasks_run_between_chunks_of_list() -> None:
     turns, seen = 0, []
 
     async def take_turns() -> None:
@@ -29,6 +29,6 @@ async def test_others_get_their_turn_between_the_parts_of_a_list() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(take_turns)
         await trio.lowlevel.checkpoint()
-        await own_jobs(jobs, JobFilter())
+        await local_jobs(jobs, JobFilter())
         nursery.cancel_scope.cancel()
     assert len(set(seen)) >= 3, "who is first of two that are ready is chance, so two parts may follow each other"

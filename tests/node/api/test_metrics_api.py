@@ -12,7 +12,7 @@ from node.base.host.inventory import Pressure
 from node.driver.timings import Measures, Timings
 
 
-async def test_metrics_are_read_by_prometheus_in_both_formats(cluster) -> None:
+async def test_metrics_parse_in_prometheus_and_openmetrics_formats(cluster) -> None:
     async with cluster["n1"].client(None) as client:
         plain = await client.get("/metrics")
         open_text = await client.get("/metrics", headers={"accept": "application/openmetrics-text; version=1.0.0"})
@@ -24,7 +24,7 @@ async def test_metrics_are_read_by_prometheus_in_both_formats(cluster) -> None:
     assert len(list(openmetrics(open_text.text))) > 20
 
 
-async def test_what_tasks_wait_for_is_told_apart_from_what_their_host_waits_for(cluster) -> None:
+async def test_task_pressure_is_reported_separately_from_host_pressure(cluster) -> None:
     def waiting(pressure: Pressure | None) -> dict[str, float]:
         services = replace(cluster["n1"].services, measures=lambda: Measures(pressure=pressure))
         families = {each.name: each.samples for each in NodeCollector(services).collect()}
@@ -34,17 +34,17 @@ async def test_what_tasks_wait_for_is_told_apart_from_what_their_host_waits_for(
     assert set(waiting(None)) <= {"cpu", "memory", "io"}, "the host's, where it has no more to say"
 
 
-async def test_health_is_told_without_a_token_and_says_why_a_node_is_not_ready(cluster) -> None:
+async def test_health_needs_no_token_and_explains_unreadiness(cluster) -> None:
     async with cluster["n1"].client(None) as client:
         assert (await client.get("/health/live")).json() == {"live": True}
         assert (await client.get("/health/ready")).json() == {"ready": True, "why": []}
         cluster["n1"].states["n1"] = "down"
-        answer = await client.get("/health/ready")
-        assert (answer.status_code, answer.json()["ready"]) == (503, False)
-        assert answer.json()["why"]
+        response = await client.get("/health/ready")
+        assert (response.status_code, response.json()["ready"]) == (503, False)
+        assert response.json()["why"]
 
 
-def test_a_histogram_counts_what_is_at_most_its_bound() -> None:
+def test_histogram_bucket_bounds_are_inclusive() -> None:
     timings = Timings()
     for value in (0.01, 0.011, 1000.0):
         timings.starts.add(value)

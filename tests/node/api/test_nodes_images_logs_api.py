@@ -19,12 +19,12 @@ def problem(response, status: int, kind: str) -> dict:
     return response.json()
 
 
-async def submitted(cluster, home: str = "n1", **body: object) -> int:
+async def submit_job(cluster, home: str = "n1", **body: object) -> int:
     async with cluster[home].client() as client:
         return (await client.post("/v1/jobs", json={"argv": ["x"], **body})).json()["id"]
 
 
-async def test_nodes_have_what_users_compare(cluster):
+async def test_node_list_has_all_fields(cluster):
     cluster["n1"].states["n2"] = "suspect"
     async with cluster["n1"].client() as client:
         nodes = {node["name"]: node for node in (await client.get("/v1/nodes")).json()}
@@ -60,11 +60,11 @@ async def test_nodes_have_what_users_compare(cluster):
     assert nodes["n3"]["capacity"] == {"cpu_milli": 0, "memory_bytes": 0}
 
 
-async def test_version_and_members_are_this_nodes_own_view(cluster):
+async def test_version_and_members_reflect_local_node(cluster):
     cluster["n2"].states["n1"] = "alive"
     async with cluster["n2"].client() as client:
-        told = (await client.get("/v1/version")).json()
-        assert told == {"version": "0", "node": "n2", "cluster": "test", "user": "ana", "role": "user"}
+        version_info = (await client.get("/v1/version")).json()
+        assert version_info == {"version": "0", "node": "n2", "cluster": "test", "user": "ana", "role": "user"}
         [member] = (await client.get("/v1/members")).json()
         assert (member["name"], member["state"]) == ("n1", "alive")
 
@@ -72,7 +72,7 @@ async def test_version_and_members_are_this_nodes_own_view(cluster):
 # --- images
 
 
-async def test_an_image_goes_in_at_one_node_and_is_listed_by_all(cluster):
+async def test_image_uploaded_to_one_node_is_listed_by_all(cluster):
     async with cluster["n2"].client("root", "admin") as client:
         stored = await client.put("/v1/images/busybox:1.36", content=b"tar" * 1000)
         assert stored.status_code == 201
@@ -90,12 +90,12 @@ async def test_an_image_goes_in_at_one_node_and_is_listed_by_all(cluster):
             ("busybox", ["n1", "n2"])
         ]
         cluster.wire.cut.add("n2:8642")
-        answer = await client.get("/v1/images")
-        assert answer.json()[0]["nodes"] == ["n1"]
-        assert answer.headers["x-fofoca-missing"] == "n2"
+        response = await client.get("/v1/images")
+        assert response.json()[0]["nodes"] == ["n1"]
+        assert response.headers["x-fofoca-missing"] == "n2"
 
 
-async def test_an_image_comes_out_as_it_went_in_and_goes(cluster):
+async def test_image_is_exported_unchanged_and_can_be_deleted(cluster):
     async with cluster["n1"].client("root", "admin") as client:
         await client.put("/v1/images/library/web", content=b"tar")
         assert (await client.get("/v1/images/library/web:latest/export")).content == b"tar"
@@ -104,7 +104,7 @@ async def test_an_image_comes_out_as_it_went_in_and_goes(cluster):
         problem(await client.delete("/v1/images/library/web"), 404, "not-found")
 
 
-async def test_an_image_is_shown_with_its_copies_and_a_bounded_list_of_users(cluster):
+async def test_image_shows_copies_and_bounded_list_of_users(cluster):
     async with cluster["n1"].client("root", "admin") as client:
         await client.put("/v1/images/busy", content=b"tar")
         await client.put("/v1/images/quiet", content=b"tarball")
@@ -120,7 +120,7 @@ async def test_an_image_is_shown_with_its_copies_and_a_bounded_list_of_users(clu
         problem(await client.get("/v1/images/UPPER"), 400, "bad-image")
 
 
-async def test_pruning_asks_every_node_and_takes_no_name_that_is_used(cluster):
+async def test_prune_queries_every_node_and_keeps_images_in_use(cluster):
     async with cluster["n1"].client("root", "admin") as client:
         for name in ("a", "busy", "c"):
             await client.put(f"/v1/images/{name}", content=name.encode())
@@ -134,12 +134,12 @@ async def test_pruning_asks_every_node_and_takes_no_name_that_is_used(cluster):
         problem(await client.delete("/v1/images?unused_for_s=-1"), 400, "invalid-value")
         problem(await client.delete("/v1/images?dry_run=perhaps"), 400, "invalid-value")
         cluster.wire.cut.add("n2:8642")
-        answer = await client.delete("/v1/images?keep_last=1")
-        assert answer.json()["names"] == [], "a node that can't be asked may use it"
-        assert answer.headers["x-fofoca-missing"] == "n2"
+        response = await client.delete("/v1/images?keep_last=1")
+        assert response.json()["names"] == [], "a node that can't be asked may use it"
+        assert response.headers["x-fofoca-missing"] == "n2"
 
 
-async def test_a_misspelt_parameter_changes_nothing_and_is_named_where_something_is_read(cluster):
+async def test_unknown_parameter_fails_write_and_is_reported_on_read(cluster):
     async with cluster["n1"].client("root", "admin") as client:
         await client.put("/v1/images/app", content=b"tar")
         refused = await client.delete("/v1/images?dry-run=yes")
@@ -154,14 +154,14 @@ async def test_a_misspelt_parameter_changes_nothing_and_is_named_where_something
         assert "x-fofoca-unknown-parameters" not in (await client.get("/v1/jobs?state=failed")).headers
 
 
-async def test_a_build_is_told_line_by_line_and_ends_with_the_image_or_why_not(cluster):
+async def test_build_streams_progress_then_image_or_error(cluster):
     async with cluster["n1"].client("root", "admin") as client:
-        answer = await client.post("/v1/images/deb:1/build", json={"suite": "bookworm", "include": ["curl"]})
-        steps = [json.loads(line) for line in answer.text.splitlines()]
+        response = await client.post("/v1/images/deb:1/build", json={"suite": "bookworm", "include": ["curl"]})
+        steps = [json.loads(line) for line in response.text.splitlines()]
         assert steps[0] == {"progress": "I: building bookworm with curl"}
         assert (steps[1]["image"]["name"], steps[1]["image"]["nodes"]) == ("deb", ["n1"])
-        answer = await client.post("/v1/images/deb:2/build", json={"suite": "nowhere"})
-        assert json.loads(answer.text.splitlines()[-1])["problem"]["detail"] == "no such suite"
+        response = await client.post("/v1/images/deb:2/build", json={"suite": "nowhere"})
+        assert json.loads(response.text.splitlines()[-1])["problem"]["detail"] == "no such suite"
 
 
 @pytest.mark.parametrize(
@@ -180,22 +180,22 @@ async def test_a_build_is_told_line_by_line_and_ends_with_the_image_or_why_not(c
         ("body", {}),
     ],
 )
-async def test_a_build_that_could_mean_something_else_is_refused(cluster, field, order):
+async def test_unsafe_build_arguments_are_rejected(cluster, field, order):
     async with cluster["n1"].client("root", "admin") as client:
         assert problem(await client.post("/v1/images/x/build", json=order), 400, "invalid-value")["field"] == field
     assert cluster["n1"].images.stored == {}
 
 
 @pytest.mark.parametrize("name", ["..", "../x", "UPPER", "a b", "a:b:c", ".x", "x" * 300, "%00"])
-async def test_an_impossible_image_name_is_refused(cluster, name):
+async def test_invalid_image_name_is_rejected(cluster, name):
     async with cluster["n1"].client("root", "admin") as client:
-        answer = await client.put(f"/v1/images/{name}", content=b"tar")
-    assert answer.status_code in (400, 404)
-    assert answer.headers["content-type"] == "application/problem+json"
+        response = await client.put(f"/v1/images/{name}", content=b"tar")
+    assert response.status_code in (400, 404)
+    assert response.headers["content-type"] == "application/problem+json"
     assert cluster["n1"].images.stored == {}
 
 
-async def test_an_image_has_a_bound(new_cluster):
+async def test_image_size_is_limited(new_cluster):
     async with new_cluster(1, image_bytes_max=1000)["n1"].client("root", "admin") as client:
         problem(await client.put("/v1/images/x", content=b"y" * 1001), 413, "too-large")
 
@@ -203,22 +203,26 @@ async def test_an_image_has_a_bound(new_cluster):
 # --- logs
 
 
-async def test_a_tasks_output_is_read_through_any_node(cluster):
-    job_id = await submitted(cluster, "n2")
+async def test_task_output_is_readable_through_any_node(cluster):
+    job_id = await submit_job(cluster, "n2")
     cluster["n2"].jobs.move(job_id, State.SUCCEEDED, "n3", 2, 0)
     written = cluster["n3"].logs.written
     written[f"{job_id}.0.2", "stdout"], written[f"{job_id}.0.2", "stderr"] = b"out", b"err"
     cluster["n3"].logs.ended.add(f"{job_id}.0.2")
     for node in cluster.nodes.values():
         async with node.client() as client:
-            answer = await client.get(f"/v1/jobs/{job_id}/logs?stream=stdout")
-            assert (answer.content, answer.headers["x-next-offset"], answer.headers["x-ended"]) == (b"out", "3", "1")
-            answer = await client.get(f"/v1/jobs/{job_id}/logs")
-            assert answer.content == b"outerr"
+            response = await client.get(f"/v1/jobs/{job_id}/logs?stream=stdout")
+            assert (response.content, response.headers["x-next-offset"], response.headers["x-ended"]) == (
+                b"out",
+                "3",
+                "1",
+            )
+            response = await client.get(f"/v1/jobs/{job_id}/logs")
+            assert response.content == b"outerr"
 
 
-async def test_both_streams_are_read_on_from_one_offset(cluster):
-    job_id = await submitted(cluster)
+async def test_both_streams_resume_from_single_offset(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n2", 1, 0)
     name = f"{job_id}.0.1"
     cluster["n2"].logs.written |= {(name, "stdout"): b"a" * 10, (name, "stderr"): b"b" * 10}
@@ -226,17 +230,21 @@ async def test_both_streams_are_read_on_from_one_offset(cluster):
     text, offset, ended = b"", "0", "0"
     async with cluster["n3"].client() as client:
         for _ in range(100):
-            answer = await client.get(f"/v1/jobs/{job_id}/logs?limit=3&offset={offset}")
-            text, offset, ended = text + answer.content, answer.headers["x-next-offset"], answer.headers["x-ended"]
-            assert len(answer.content) <= 3
+            response = await client.get(f"/v1/jobs/{job_id}/logs?limit=3&offset={offset}")
+            text, offset, ended = (
+                text + response.content,
+                response.headers["x-next-offset"],
+                response.headers["x-ended"],
+            )
+            assert len(response.content) <= 3
             if ended == "1":
                 break
     assert sorted(text) == sorted(b"a" * 10 + b"b" * 10)
     assert ended == "1"
 
 
-async def test_following_waits_for_the_next_bytes(cluster, autojump_clock, nursery):
-    job_id = await submitted(cluster)
+async def test_follow_waits_for_new_output(cluster, autojump_clock, nursery):
+    job_id = await submit_job(cluster)
     start = trio.current_time()
 
     async def run() -> None:
@@ -247,23 +255,23 @@ async def test_following_waits_for_the_next_bytes(cluster, autojump_clock, nurse
 
     nursery.start_soon(run)
     async with cluster["n1"].client() as client:
-        answer = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20&stream=stdout")
-        assert (answer.content, answer.headers["x-ended"]) == (b"hello", "0")
+        response = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20&stream=stdout")
+        assert (response.content, response.headers["x-ended"]) == (b"hello", "0")
         assert 6 <= trio.current_time() - start < 7
-        answer = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=5&stream=stdout&offset=5")
-        assert (answer.content, answer.headers["x-next-offset"]) == (b"", "5")
+        response = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=5&stream=stdout&offset=5")
+        assert (response.content, response.headers["x-next-offset"]) == (b"", "5")
         assert 11 <= trio.current_time() - start < 12.5
 
 
-async def test_lines_come_whole_with_their_times_and_from_where_they_are_wanted(cluster):
-    job_id = await submitted(cluster)
+async def test_timestamps_return_complete_lines_from_offset_or_tail(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.RUNNING, "n2", 1)
     cluster["n2"].logs.written[f"{job_id}.0.1", "stdout"] = b"one\ntwo\nrest"
     async with cluster["n1"].client() as client:
         path = f"/v1/jobs/{job_id}/logs?stream=stdout&timestamps=1"
-        answer = await client.get(path)
-        assert answer.text == "1970-01-01T00:00:01.000Z one\n1970-01-01T00:01:01.000Z two\n"
-        assert (answer.headers["x-next-offset"], answer.headers["x-ended"]) == ("8", "0")
+        response = await client.get(path)
+        assert response.text == "1970-01-01T00:00:01.000Z one\n1970-01-01T00:01:01.000Z two\n"
+        assert (response.headers["x-next-offset"], response.headers["x-ended"]) == ("8", "0")
         cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n2", 1, 0)
         cluster["n2"].logs.ended.add(f"{job_id}.0.1")
         assert (await client.get(f"{path}&offset=8")).text == "1970-01-01T00:01:01.000Z rest\n"
@@ -272,16 +280,16 @@ async def test_lines_come_whole_with_their_times_and_from_where_they_are_wanted(
         assert (await client.get(f"{path}&tail=-1")).status_code == 400
 
 
-async def test_an_ended_attempt_is_not_the_end_of_a_task_that_goes_on(cluster):
-    job_id = await submitted(cluster)
+async def test_finished_attempt_does_not_end_log_of_running_task(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.RUNNING, "n2", 1)
     cluster["n2"].logs.ended.add(f"{job_id}.0.1")
     async with cluster["n1"].client() as client:
         assert (await client.get(f"/v1/jobs/{job_id}/logs")).headers["x-ended"] == "0"
 
 
-async def test_the_next_attempt_is_read_from_its_beginning_and_waited_for(cluster, autojump_clock, nursery):
-    job_id = await submitted(cluster)
+async def test_follow_waits_for_next_attempt_and_reads_it_from_start(cluster, autojump_clock, nursery):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.RUNNING, "n2", 1)
     cluster["n2"].logs.written[f"{job_id}.0.1", "stdout"] = b"first try"
     cluster["n2"].logs.ended.add(f"{job_id}.0.1")
@@ -294,18 +302,22 @@ async def test_the_next_attempt_is_read_from_its_beginning_and_waited_for(cluste
 
     async with cluster["n2"].client() as client:
         path = f"/v1/jobs/{job_id}/logs?wait_s=20&stream=stdout"
-        answer = await client.get(path)
-        assert (answer.content, answer.headers["x-ended"], answer.headers["x-attempt"]) == (b"first try", "0", "1")
+        response = await client.get(path)
+        assert (response.content, response.headers["x-ended"], response.headers["x-attempt"]) == (
+            b"first try",
+            "0",
+            "1",
+        )
         start = trio.current_time()
         nursery.start_soon(run)
-        answer = await client.get(f"{path}&offset=9&attempt=1")
+        response = await client.get(f"{path}&offset=9&attempt=1")
         assert 5 <= trio.current_time() - start < 6, "neither at once, again and again, nor too late"
-        assert (answer.content, answer.headers["x-ended"], answer.headers["x-attempt"]) == (b"second", "1", "2")
-        answer = await client.get(f"{path}&offset=6&attempt=2")
-        assert (answer.content, answer.headers["x-ended"]) == (b"", "1")
+        assert (response.content, response.headers["x-ended"], response.headers["x-attempt"]) == (b"second", "1", "2")
+        response = await client.get(f"{path}&offset=6&attempt=2")
+        assert (response.content, response.headers["x-ended"]) == (b"", "1")
 
 
-def ran(attempt: int, node: str, *written: int) -> PreviousAttempt:
+def previous_attempt(attempt: int, node: str, *written: int) -> PreviousAttempt:
     return PreviousAttempt(attempt, node, "exit code 1", Result(exit_code=1, written=written or None))
 
 
@@ -314,20 +326,20 @@ def write(cluster, node: str, name: str, stdout: bytes) -> None:
     cluster[node].logs.ended.add(name)
 
 
-async def test_attempts_are_read_one_after_the_other_wherever_they_ran(cluster):
-    job_id = await submitted(cluster)
+async def test_attempts_are_read_in_order_across_nodes(cluster):
+    job_id = await submit_job(cluster)
     write(cluster, "n2", f"{job_id}.0.1", b"first")
     write(cluster, "n3", f"{job_id}.0.3", b"second")
     write(cluster, "n1", f"{job_id}.0.4", b"third")
-    previous = (ran(1, "n2", 5, 0), ran(3, "n3", 6, 0))
+    previous = (previous_attempt(1, "n2", 5, 0), previous_attempt(3, "n3", 6, 0))
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n1", 4, 0, previous=previous)
     read, offset, attempt, ended = [], "0", "1", "0"
     async with cluster["n2"].client() as client:
         while ended == "0":
-            answer = await client.get(f"/v1/jobs/{job_id}/logs?offset={offset}&attempt={attempt}")
-            offset, attempt, ended = (answer.headers[f"x-{name}"] for name in ("next-offset", "attempt", "ended"))
-            read.append((attempt, answer.content))
-            assert "x-gaps" not in answer.headers
+            response = await client.get(f"/v1/jobs/{job_id}/logs?offset={offset}&attempt={attempt}")
+            offset, attempt, ended = (response.headers[f"x-{name}"] for name in ("next-offset", "attempt", "ended"))
+            read.append((attempt, response.content))
+            assert "x-gaps" not in response.headers
         assert read == [("1", b"first"), ("3", b"second"), ("4", b"third")]
         alone = await client.get(f"/v1/jobs/{job_id}/logs?attempt=3&alone=1")
         assert (alone.content, alone.headers["x-ended"]) == (b"second", "1")
@@ -336,49 +348,57 @@ async def test_attempts_are_read_one_after_the_other_wherever_they_ran(cluster):
         assert "those remembered are 1, 3, 4" in detail
 
 
-async def test_who_names_no_attempt_gets_the_last_words_of_what_crashed(cluster):
-    job_id = await submitted(cluster)
+async def test_default_attempt_is_latest_with_output(cluster):
+    job_id = await submit_job(cluster)
     write(cluster, "n2", f"{job_id}.0.1", b"older")
     write(cluster, "n2", f"{job_id}.0.2", b"FATAL")
-    previous = (ran(1, "n2", 5, 0), ran(2, "n2", 5, 0), ran(3, "n2", 0, 0))
+    previous = (previous_attempt(1, "n2", 5, 0), previous_attempt(2, "n2", 5, 0), previous_attempt(3, "n2", 0, 0))
     async with cluster["n1"].client() as client:
         for state, node, attempt in ((State.PENDING, "", 3), (State.RUNNING, "n3", 4)):
             cluster["n1"].jobs.move(job_id, state, node, attempt, previous=previous)
-            answer = await client.get(f"/v1/jobs/{job_id}/logs")
-            assert (answer.content, answer.headers["x-attempt"], answer.headers["x-ended"]) == (b"FATAL", "2", "0")
+            response = await client.get(f"/v1/jobs/{job_id}/logs")
+            assert (response.content, response.headers["x-attempt"], response.headers["x-ended"]) == (
+                b"FATAL",
+                "2",
+                "0",
+            )
         cluster["n3"].logs.written[f"{job_id}.0.4", "stderr"] = b"up"
         assert (await client.get(f"/v1/jobs/{job_id}/logs")).content == b"up"
 
 
-async def test_what_is_missing_is_named_and_not_passed_over(cluster):
-    job_id = await submitted(cluster)
+async def test_log_gaps_are_reported(cluster):
+    job_id = await submit_job(cluster)
     write(cluster, "n2", f"{job_id}.0.1", b"0123456789")
     cluster["n2"].logs.dropped[f"{job_id}.0.1", "stdout"] = 3, 6
     result = Result(exit_code=0, written=(12, 4))
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n2", 1, 0, result=result)
     async with cluster["n3"].client() as client:
         path = f"/v1/jobs/{job_id}/logs?stream=stdout&whole=1"
-        answer = await client.get(path)
-        assert (answer.content, answer.headers["x-size"]) == (b"012", "10")
-        answer = await client.get(f"{path}&offset=3&attempt=1")
-        assert (answer.content, answer.headers["x-next-offset"], answer.headers["x-ended"]) == (b"6789", "12", "1")
-        dropped, refused = answer_gaps(answer)
+        response = await client.get(path)
+        assert (response.content, response.headers["x-size"]) == (b"012", "10")
+        response = await client.get(f"{path}&offset=3&attempt=1")
+        assert (response.content, response.headers["x-next-offset"], response.headers["x-ended"]) == (
+            b"6789",
+            "12",
+            "1",
+        )
+        dropped, refused = response_gaps(response)
         assert (dropped["stream"], dropped["start"], dropped["end"], dropped["attempt"]) == ("stdout", 3, 6, 1)
         assert "runtime.log_bytes_max" in dropped["why"]
         assert (refused["start"], refused["end"]) == (10, 12)
         assert "disk" in refused["why"]
-        (forgotten,) = answer_gaps(await client.get(f"/v1/jobs/{job_id}/logs?stream=stderr"))
+        (forgotten,) = response_gaps(await client.get(f"/v1/jobs/{job_id}/logs?stream=stderr"))
         assert (forgotten["start"], forgotten["end"]) == (0, 4)
         assert "forgotten" in forgotten["why"]
     assert cluster["n2"].logs.whole == {f"{job_id}.0.1"}
 
 
-def answer_gaps(answer: httpx.Response) -> list[dict[str, Any]]:
-    return json.loads(answer.headers["x-gaps"])
+def response_gaps(response: httpx.Response) -> list[dict[str, Any]]:
+    return json.loads(response.headers["x-gaps"])
 
 
-async def test_what_a_lost_node_had_is_missing_and_the_rest_follows(cluster):
-    job_id = await submitted(cluster)
+async def test_output_on_failed_node_is_a_gap_and_next_attempt_follows(cluster):
+    job_id = await submit_job(cluster)
     write(cluster, "n3", f"{job_id}.0.2", b"again")
     lost = PreviousAttempt(1, "n2", "n2 is lost")
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n3", 2, 0, previous=(lost,))
@@ -387,51 +407,51 @@ async def test_what_a_lost_node_had_is_missing_and_the_rest_follows(cluster):
         path = f"/v1/jobs/{job_id}/logs?stream=stdout&attempt=1&offset=7"
         assert problem(await client.get(path), 503, "node-unreachable")["node"] == "n2", "it may come back"
         cluster["n1"].states["n2"] = "failed"
-        answer = await client.get(path)
-    (gap,) = answer_gaps(answer)
-    assert (answer.content, answer.headers["x-attempt"]) == (b"again", "2")
+        response = await client.get(path)
+    (gap,) = response_gaps(response)
+    assert (response.content, response.headers["x-attempt"]) == (b"again", "2")
     assert (gap["attempt"], gap["start"], gap["end"]) == (1, 7, None)
     assert gap["why"].startswith("n2")
 
 
-async def test_a_host_that_has_another_name_has_what_it_had(cluster):
-    job_id = await submitted(cluster)
+async def test_renamed_host_still_serves_its_logs(cluster):
+    job_id = await submit_job(cluster)
     write(cluster, "n2", f"{job_id}.0.1", b"kept")
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "old", 1, 0, result=Result(exit_code=0, written=(4, 0)))
     object.__setattr__(cluster["n1"].services, "renamed", {"old": "n2", "n2": "n2"}.__getitem__)
     async with cluster["n1"].client() as client:
-        answer = await client.get(f"/v1/jobs/{job_id}/logs")
-    assert (answer.content, answer.headers["x-ended"], "x-gaps" in answer.headers) == (b"kept", "1", False)
+        response = await client.get(f"/v1/jobs/{job_id}/logs")
+    assert (response.content, response.headers["x-ended"], "x-gaps" in response.headers) == (b"kept", "1", False)
 
 
-async def test_where_a_lost_node_was_another_may_be(cluster):
-    job_id = await submitted(cluster)
+async def test_output_of_departed_node_is_a_gap_even_if_its_address_is_reused(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "old", 1, 0, result=Result(exit_code=0, written=(4, 0)))
     cluster["n1"].peers.set_member("old", 9, "n2:8642")
     cluster["n1"].states["old"] = "left"
     async with cluster["n1"].client() as client:
-        (gap,) = answer_gaps(await client.get(f"/v1/jobs/{job_id}/logs"))
+        (gap,) = response_gaps(await client.get(f"/v1/jobs/{job_id}/logs"))
     assert (gap["end"], gap["why"].startswith("old")) == (4, True)
 
 
-async def test_a_task_that_got_lost_after_what_was_read_has_ended(cluster):
-    job_id = await submitted(cluster)
+async def test_log_of_lost_task_is_marked_ended(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.LOST, "", 2)
     async with cluster["n1"].client() as client:
-        answer = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20&offset=7&attempt=1")
-    assert (answer.content, answer.headers["x-ended"]) == (b"", "1")
+        response = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20&offset=7&attempt=1")
+    assert (response.content, response.headers["x-ended"]) == (b"", "1")
 
 
-async def test_a_task_that_never_ran_has_an_empty_ended_log(cluster):
-    job_id = await submitted(cluster)
+async def test_task_that_never_ran_has_empty_ended_log(cluster):
+    job_id = await submit_job(cluster)
     async with cluster["n1"].client() as client:
         await client.delete(f"/v1/jobs/{job_id}")
-        answer = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20")
-    assert (answer.content, answer.headers["x-ended"]) == (b"", "1")
+        response = await client.get(f"/v1/jobs/{job_id}/logs?wait_s=20")
+    assert (response.content, response.headers["x-ended"]) == (b"", "1")
 
 
-async def test_the_node_of_a_task_that_can_not_be_reached_is_named(cluster):
-    job_id = await submitted(cluster)
+async def test_unreachable_task_node_is_named(cluster):
+    job_id = await submit_job(cluster)
     cluster["n1"].jobs.move(job_id, State.RUNNING, "n2", 1)
     cluster.wire.cut.add("n2:8642")
     async with cluster["n1"].client() as client:
@@ -452,15 +472,15 @@ async def test_the_node_of_a_task_that_can_not_be_reached_is_named(cluster):
         "offset=" + "9" * 40,
     ],
 )
-async def test_a_bad_question_for_a_log_names_the_parameter(cluster, query):
-    job_id = await submitted(cluster)
+async def test_invalid_log_parameter_is_named(cluster, query):
+    job_id = await submit_job(cluster)
     async with cluster["n1"].client() as client:
         document = problem(await client.get(f"/v1/jobs/{job_id}/logs?{query}"), 400, "invalid-value")
     assert document["field"] == query.partition("=")[0]
 
 
-async def test_an_array_has_the_logs_of_its_own_tasks_alone(cluster):
-    job_id = await submitted(cluster, array="10-20:5")
+async def test_array_has_logs_only_for_its_indices(cluster):
+    job_id = await submit_job(cluster, array="10-20:5")
     cluster["n1"].jobs.move(job_id, State.RUNNING, "n1", 1)
     cluster["n1"].logs.written[f"{job_id}.15.1", "stdout"] = b"fifteen"
     async with cluster["n2"].client() as client:
@@ -468,23 +488,23 @@ async def test_an_array_has_the_logs_of_its_own_tasks_alone(cluster):
         problem(await client.get(f"/v1/jobs/{job_id}/logs?task=11"), 404, "not-found")
 
 
-async def test_names_of_images_stay_while_a_node_that_may_use_them_is_away(cluster):
+async def test_prune_keeps_image_names_while_a_node_is_unreachable(cluster):
     for name in ("n1", "n2", "n3"):
         cluster["n1"].states[name] = "alive"
     async with cluster["n1"].client("root", "admin") as client:
         for tag in ("1", "2", "3"):
             await client.put(f"/v1/images/app:{tag}", content=tag.encode())
         cluster["n1"].states["n3"] = "left"  # its agent is being upgraded, and its containers run on
-        kept = await client.delete("/v1/images?keep_last=1")
-        assert (kept.json()["names"], kept.headers["x-fofoca-missing"]) == ([], "n3")
+        pruned = await client.delete("/v1/images?keep_last=1")
+        assert (pruned.json()["names"], pruned.headers["x-fofoca-missing"]) == ([], "n3")
         assert (await client.get("/v1/images")).headers["x-fofoca-missing"] == "n3"
         cluster["n1"].states["n3"] = "alive"
         assert len((await client.delete("/v1/images?keep_last=1")).json()["names"]) == 2
 
 
-async def test_users_are_told_which_of_their_own_tasks_use_an_image(cluster):
+async def test_image_users_exclude_other_users_tasks(cluster):
     async with cluster["n1"].client("root", "admin") as root, cluster["n1"].client("eve") as eve:
         await root.put("/v1/images/busy", content=b"x")
-        [seen], [all_of_it] = [(await each.get("/v1/images")).json() for each in (eve, root)]
+        [seen], [admin_view] = [(await each.get("/v1/images")).json() for each in (eve, root)]
         assert (seen["copies"][0]["used_by"], seen["copies"][0]["uses"]) == ([], 120)
-        assert len(all_of_it["copies"][0]["used_by"]) == 100
+        assert len(admin_view["copies"][0]["used_by"]) == 100

@@ -5,11 +5,11 @@ from __future__ import annotations
 from node.api.app import ROUTES
 
 
-async def test_anybody_may_read_it_and_it_refers_to_nothing_that_is_not_there(cluster) -> None:
+async def test_openapi_document_is_public_complete_and_has_no_dangling_references(cluster) -> None:
     async with cluster["n1"].client(None) as client:
-        answer = await client.get("/v1/openapi.json")
-    document = answer.json()
-    names = {part.partition('"')[0] for part in answer.text.split("#/components/schemas/")[1:]}
+        response = await client.get("/v1/openapi.json")
+    document = response.json()
+    names = {part.partition('"')[0] for part in response.text.split("#/components/schemas/")[1:]}
     assert names == set(document["components"]["schemas"])
     requests = {(path.replace(":path}", "}"), method.lower()) for path, methods in ROUTES.items() for method in methods}
     assert requests == {(path, method) for path, methods in document["paths"].items() for method in methods}

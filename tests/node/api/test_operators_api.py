@@ -11,7 +11,7 @@ from scheduler.views import WaitingView
 JOB = {"argv": ["true"]}
 
 
-async def test_a_second_submission_of_a_key_gets_the_first_ones_id(cluster):
+async def test_repeated_idempotency_key_returns_first_job_id(cluster):
     async with cluster["n1"].client() as user:
         first, second = [
             (await user.post("/v1/jobs", json=JOB, headers={"Idempotency-Key": "a b"})).json()["id"] for _ in range(2)
@@ -30,34 +30,34 @@ async def test_a_second_submission_of_a_key_gets_the_first_ones_id(cluster):
         assert (bad.status_code, bad.json()["field"]) == (400, "Idempotency-Key")
 
 
-async def test_a_dry_run_submits_nothing(cluster):
+async def test_dry_run_submits_nothing(cluster):
     async with cluster["n1"].client() as user:
-        answer = await user.post("/v1/jobs?test_only=1", json=JOB)
-        assert (answer.status_code, answer.json()["places"], answer.json()["start_in_s"]) == (200, {"n1": 1}, 0.0)
+        response = await user.post("/v1/jobs?test_only=1", json=JOB)
+        assert (response.status_code, response.json()["places"], response.json()["start_in_s"]) == (200, {"n1": 1}, 0.0)
         refused = await user.post("/v1/jobs?test_only=1", json=JOB | {"cpu_milli": 0})
         assert (refused.status_code, refused.json()["field"]) == (400, "cpu_milli")
         assert (await user.post("/v1/jobs?test_only=1", json=[JOB])).status_code == 400
     assert cluster["n1"].jobs.specs == {}
 
 
-async def test_the_line_is_asked_of_the_leader_and_users_see_their_own(cluster):
+async def test_queue_comes_from_leader_and_users_see_only_own_jobs(cluster):
     cluster["n1"].jobs.line = [
         WaitingView(1001, "n1", 2, 0, 0, "ana", "", 3.0),
         WaitingView(2002, "n2", 1, 0, -1, "eve", "", 2.0, "user/eve"),
     ]
     async with cluster["n3"].client("ops", "operator") as operator:
-        answer = (await operator.get("/v1/queue")).json()
-        assert (answer["leader"], answer["waiting"]) == ("n1", 2)
-        assert [(row["job"], row["position"], row["quota"]) for row in answer["jobs"]] == [
+        response = (await operator.get("/v1/queue")).json()
+        assert (response["leader"], response["waiting"]) == ("n1", 2)
+        assert [(row["job"], row["position"], row["quota"]) for row in response["jobs"]] == [
             (1001, 1, ""),
             (2002, None, "user/eve"),
         ]
     async with cluster["n2"].client("ana") as user:
-        answer = (await user.get("/v1/queue")).json()
-        assert ([row["job"] for row in answer["jobs"]], answer["waiting"]) == ([1001], 2)
+        response = (await user.get("/v1/queue")).json()
+        assert ([row["job"] for row in response["jobs"]], response["waiting"]) == ([1001], 2)
 
 
-async def test_usage_adds_up_over_the_homes_and_users_see_their_own(cluster):
+async def test_usage_is_summed_across_homes_and_users_see_only_their_own(cluster):
     for name, count in (("n1", 2), ("n2", 3)):
         cluster[name].jobs.used = [
             UsageRow(0, "physics", "ana", UsageTotals(attempts=count, core_ms=10 * count)),
@@ -79,14 +79,14 @@ async def test_usage_adds_up_over_the_homes_and_users_see_their_own(cluster):
         assert [row["job"] for row in (await user.get("/v1/usage?by=job")).json()] == [job]
 
 
-async def test_operators_set_and_everybody_reads(cluster):
+async def test_only_operators_change_settings_and_all_users_read_them(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
-        answer = await operator.put("/v1/settings/licence/matlab", json={"count": 5})
-        assert (answer.status_code, answer.json()) == (200, {"kind": "licence", "name": "matlab", "count": 5})
-        assert cluster["n1"].jobs.set_things == {"licence/matlab": Licence(count=5)}
+        response = await operator.put("/v1/settings/licence/matlab", json={"count": 5})
+        assert (response.status_code, response.json()) == (200, {"kind": "licence", "name": "matlab", "count": 5})
+        assert cluster["n1"].jobs.stored_settings == {"licence/matlab": Licence(count=5)}
         partition = {"constraints": ["rack in (a, b)", "!gpu"], "time_limit_max_s": 60}
-        answer = await operator.put("/v1/settings/partition/short", json=partition)
-        assert (answer.json()["constraints"], answer.json()["open"]) == (["rack in (a, b)", "!gpu"], True)
+        response = await operator.put("/v1/settings/partition/short", json=partition)
+        assert (response.json()["constraints"], response.json()["open"]) == (["rack in (a, b)", "!gpu"], True)
     async with cluster["n1"].client() as user:
         assert [each["name"] for each in (await user.get("/v1/settings")).json()] == ["matlab", "short"]
         assert (await user.put("/v1/settings/licence/more", json={"count": 5})).status_code == 403
@@ -108,13 +108,13 @@ async def test_operators_set_and_everybody_reads(cluster):
         ("reservation/x", {"nodes": ["n1"], "start_unix_s": 2, "end_unix_s": 1, "users": ["a"]}, "end_unix_s"),
     ],
 )
-async def test_a_setting_without_sense_is_refused_by_name(cluster, path, body, field):
+async def test_invalid_setting_is_rejected_with_field_name(cluster, path, body, field):
     async with cluster["n1"].client("ops", "operator") as operator:
-        answer = await operator.put(f"/v1/settings/{path}", json=body)
-        assert (answer.status_code, answer.json()["field"]) == (400, field)
+        response = await operator.put(f"/v1/settings/{path}", json=body)
+        assert (response.status_code, response.json()["field"]) == (400, field)
 
 
-async def test_operators_copy_what_any_node_knows_page_by_page(cluster):
+async def test_operator_pages_through_snapshot_of_any_node(cluster):
     async with cluster["n2"].client() as owner:
         jobs = [(await owner.post("/v1/jobs", json={"argv": ["true"]})).json()["id"] for _ in range(3)]
     async with cluster["n1"].client("ops", "operator") as operator:
@@ -128,7 +128,7 @@ async def test_operators_copy_what_any_node_knows_page_by_page(cluster):
         assert (await owner.get("/v1/nodes/n2/snapshot")).status_code == 403
 
 
-async def test_users_read_what_of_theirs_has_ended_page_by_page_and_operators_everything(cluster):
+async def test_history_is_paginated_and_limited_to_own_tasks_except_for_operators(cluster):
     async with cluster["n1"].client() as owner, cluster["n1"].client("eve") as eve:
         mine = [(await owner.post("/v1/jobs", json={"argv": ["true"]})).json()["id"] for _ in range(3)]
         theirs = (await eve.post("/v1/jobs", json={"argv": ["true"]})).json()["id"]
@@ -140,13 +140,13 @@ async def test_users_read_what_of_theirs_has_ended_page_by_page_and_operators_ev
         assert (await owner.get("/v1/nodes/n1/history?owner=eve")).json()["tasks"] == []
         assert (await owner.get("/v1/nodes/n1/history?after=x")).status_code == 400
     async with cluster["n2"].client("ops", "operator") as operator:
-        told = (await operator.get("/v1/nodes/n1/history")).json()["tasks"]
-        assert [each["job"] for each in told] == [*mine, theirs]
+        all_tasks = (await operator.get("/v1/nodes/n1/history")).json()["tasks"]
+        assert [each["job"] for each in all_tasks] == [*mine, theirs]
         only = (await operator.get("/v1/nodes/n1/history?owner=eve")).json()["tasks"]
         assert [each["job"] for each in only] == [theirs]
 
 
-async def test_the_queue_shows_what_jobs_asked_for_only_with_asked_1(cluster):
+async def test_queue_includes_requested_spec_only_on_request(cluster):
     for name in ("n1", "n2", "n3"):
         cluster[name].states |= dict.fromkeys(("n1", "n2", "n3"), "alive")
     async with cluster["n2"].client("ana") as user:

@@ -32,11 +32,11 @@ def changed(**body: object) -> JobSpec:
     return changed_spec(old, spec(body), fields_of(json.dumps(body).encode()))
 
 
-def test_nothing_named_is_nothing_changed() -> None:
+def test_empty_request_changes_nothing() -> None:
     assert changed() == msgspec.structs.replace(spec(FULL), image_digest="sha256:1")
 
 
-def test_fields_of_parts_amounts_and_variables_change_one_by_one() -> None:
+def test_nested_fields_resources_and_variables_merge_individually() -> None:
     new_spec = changed(
         env={"B": "3", "C": "4"}, memory_bytes=1 << 20, life={"health": {"tcp": 81}}, limit={"cpu_milli": 700}
     )
@@ -48,12 +48,12 @@ def test_fields_of_parts_amounts_and_variables_change_one_by_one() -> None:
     assert new_spec.networking == spec(FULL).networking
 
 
-def test_an_image_that_is_named_is_looked_for_anew() -> None:
+def test_naming_image_clears_its_digest() -> None:
     assert (changed(image="shop:2").image, changed(image="shop:2").image_digest) == ("shop:2", "")
     assert changed(argv=["other"]).image_digest == "sha256:1"
 
 
-def test_a_command_and_arguments_for_the_images_own_take_each_others_place() -> None:
+def test_command_and_entrypoint_arguments_replace_each_other() -> None:
     new_spec = changed(arguments=["-c", "x"])
     assert (new_spec.argv, new_spec.arguments) == ((), ("-c", "x"))
     again = changed_spec(new_spec, spec({"argv": ["serve"]}), fields_of(b'{"argv": ["serve"]}'))

@@ -25,21 +25,21 @@ IGNORED = "the image shop is ignored: {} no containers, so the host's own progra
         (("process",), "", []),
     ],
 )
-async def test_a_job_is_taken_with_a_warning_even_if_it_is_strict(
+async def test_ignored_image_is_only_a_warning_even_if_strict(
     cluster: FakeCluster, runtimes: tuple[str, ...], image: str, nodes: list[str]
 ) -> None:
-    cluster["n1"].jobs.of_nodes = runtimes
+    cluster["n1"].jobs.node_runtimes = runtimes
     async with cluster["n1"].client() as client:
-        taken = (await client.post("/v1/jobs?strict=1", json={**JOB, "image": image})).json()
-    assert taken["id"] == 1001
-    assert taken.get("warnings", []) == [IGNORED.format(each) for each in nodes]
-    assert taken.get("warning_codes", []) == ["image-ignored"] * len(nodes)
+        accepted = (await client.post("/v1/jobs?strict=1", json={**JOB, "image": image})).json()
+    assert accepted["id"] == 1001
+    assert accepted.get("warnings", []) == [IGNORED.format(each) for each in nodes]
+    assert accepted.get("warning_codes", []) == ["image-ignored"] * len(nodes)
 
 
 @pytest.mark.parametrize(
     ("labels", "warned"), [(PLAIN, True), ((("runtime", "lxc"),), False), ((*PLAIN, ("stand-in", "n2")), False)]
 )
-async def test_a_job_names_its_nodes_that_have_no_containers(
+async def test_job_warning_names_nodes_without_containers(
     cluster: FakeCluster, labels: tuple[tuple[str, str], ...], warned: bool
 ) -> None:
     cluster["n1"].jobs.labels = labels
@@ -50,7 +50,7 @@ async def test_a_job_names_its_nodes_that_have_no_containers(
     assert shown.get("warnings") == ([IGNORED.format("n1 has")] if warned else None)
 
 
-async def test_an_instance_that_is_a_plain_process_has_its_hosts_address() -> None:
+async def test_plain_process_instance_has_host_address() -> None:
     node = serving_node("n1")
     node.jobs.labels = PLAIN
     node.app = build(replace(node.services, address="192.0.2.1:8642"))

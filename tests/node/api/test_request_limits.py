@@ -30,14 +30,14 @@ from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.spec.script import Script
 from scheduler.model.validate import validate
 from scheduler.settings.store import ClusterSettings
-from tests.scheduler.schedules.test_schedules import Scheduled
+from tests.scheduler.schedules.test_schedules import ScheduleCluster
 from tests.scheduler.test_whole_cluster import SPEC
 
 SECRETS = JobSecrets(KeyRing(bytes(range(32))))
 
 
 def submit(**fields: Any) -> None:
-    validate(SECRETS.seal("ana", replace(SPEC, **fields)))
+    validate(SECRETS.encrypt("ana", replace(SPEC, **fields)))
 
 
 def times(count: int, item: Callable[[int], Any]) -> tuple[Any, ...]:
@@ -53,7 +53,7 @@ def padded(size: int, build: Callable[[str], JobSpec]) -> JobSpec:
 
 def set_schedule(size: int) -> None:
     cluster, spec = (
-        Scheduled(nodes=1),
+        ScheduleCluster(nodes=1),
         padded(size, lambda text: replace(SPEC, argv=(), script=Script(text=f"#!{text}"))),
     )
     schedule = Schedule("ana", "tick", 0, "", spec, "1h", "UTC")
@@ -110,7 +110,7 @@ def test_the_last_node_number_is_10999() -> None:
 
 
 def test_one_user_has_800_schedules_and_the_cluster_has_1000() -> None:
-    cluster = Scheduled(nodes=1)
+    cluster = ScheduleCluster(nodes=1)
 
     def add(owner: str, name: str) -> None:
         schedule = Schedule(owner, name, 0, "", SPEC, "1h", "UTC")

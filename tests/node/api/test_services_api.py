@@ -16,7 +16,7 @@ from scheduler.model.service import InstanceView, Service, ServiceState, Service
 from tests.node.api.conftest import FakeNode, make_cluster
 
 
-class Deaf:
+class UnresponsivePeers:
     """Peers that let every call run out of time."""
 
     def register(self, _method: str, _receiver: object) -> None:
@@ -27,26 +27,26 @@ class Deaf:
         raise PeerUnreachable(node, "no answer")
 
 
-def serving_node(keeper: str) -> FakeNode:
+def serving_node(controller: str) -> FakeNode:
     """Return n1, which knows a service with an instance there and one on n2."""
     spec = JobSpec(name="web", argv=("a",), image="shop", request=Resources(), kind=JobKind.SERVICE)
     version = ServiceVersion(1, spec)
-    service = Service("ana", "web", 1, keeper, (version,), 1, proven=1, replicas=2)
+    service = Service("ana", "web", 1, controller, (version,), 1, proven=1, replicas=2)
     instances = tuple(InstanceView(1000 + n, 0, f"n{n}", State.RUNNING, 1, ready=True) for n in (1, 2))
     view = ServiceView(service, ServiceState.HEALTHY, instances)
     machine = SimpleNamespace(
         service_names_meant=lambda _owner, name, _image: [name],
-        service_keeper=lambda _key, _specs: keeper,
+        service_keeper=lambda _key, _specs: controller,
         keeps_services=lambda _node: True,
     )
     node = make_cluster()["n1"]
     control = SimpleNamespace(machine=machine, show=lambda _key: view, address_of=lambda _key: "240.0.0.9")
-    node.services = replace(node.services, peers=Deaf(), services=control)  # type: ignore[arg-type]
+    node.services = replace(node.services, peers=UnresponsivePeers(), services=control)  # type: ignore[arg-type]
     node.app = build(node.services)
     return node
 
 
-async def test_an_instance_whose_node_is_silent_is_shown_as_such_before_it_counts_as_lost() -> None:
+async def test_instance_on_suspect_node_is_flagged_before_it_is_lost() -> None:
     node = serving_node("n1")
     node.states["n2"] = "suspect"
     async with node.client() as client:
@@ -54,7 +54,7 @@ async def test_an_instance_whose_node_is_silent_is_shown_as_such_before_it_count
     assert [each["reason"] for each in shown["instances"]] == ["", "its node does not answer just now"]
 
 
-async def test_a_service_is_shown_soon_when_its_keeper_hangs(autojump_clock: trio.testing.MockClock) -> None:
+async def test_service_is_shown_promptly_when_controller_hangs(autojump_clock: trio.testing.MockClock) -> None:
     async with serving_node("n2").client() as client:
         began_s = trio.current_time()
         assert (await client.get("/v1/services/web")).json()["keeper"] == "n2"

@@ -31,11 +31,11 @@ GANG = JobSpec("job", (), Resources(1, 1), script=Script(text="#!/bin/sh\n"), ga
         (GANG, "all", ["all", "steps"]),  # what keeps room on the other node must not end
     ],
 )
-def test_a_signal_reaches_steps_shell_or_all(spec: JobSpec, whom: str, received: list[str]) -> None:
+def test_signal_reaches_steps_script_or_all(spec: JobSpec, whom: str, received: list[str]) -> None:
     assert [each for _, each in _receivers(spec, TASKS, whom)] == received
 
 
-def test_signals_have_names_and_numbers() -> None:
+def test_signal_is_parsed_from_name_or_number() -> None:
     assert [_name(text) for text in ("usr1", "SIGUSR2", "12", "9")] == ["USR1", "USR2", "USR2", "KILL"]
     for text in ("", "nothing", "99", "-1", "0", "11"):
         with pytest.raises(InvalidValue, match="signal"):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import DiskFull
-from node.peers.rpc import Peers, body_sealer
+from node.peers.rpc import Peers, body_cipher
 from node.peers.suspensions import Suspensions
 
 
@@ -52,7 +52,7 @@ async def test_revocation_lists_the_jobs_of_the_user_on_all_nodes(cluster) -> No
 
 async def test_suspension_survives_a_restart_and_is_refused_if_it_cannot_be_stored(tmp_path: Path) -> None:
     def load(path: Path) -> Suspensions:
-        return Suspensions(path, Peers("n9", body_sealer("n9", None)), list)
+        return Suspensions(path, Peers("n9", body_cipher("n9", None)), list)
 
     await load(tmp_path / "list").change("ana", "olga", suspended=True)
     assert load(tmp_path / "list").get("ana") is not None

@@ -8,25 +8,28 @@ from pathlib import Path
 
 import trio
 
-from node.api.framework.server import Listening, serve
+from node.api.framework.server import ListenConfig, serve
 
 
 async def _nothing(*_: object) -> None:
     pass
 
 
-def listening(folder: Path, name: str) -> Listening:
-    return Listening(
-        host="127.0.0.1", port=0, socket_path=folder / name / "api.sock", users_socket=folder / "users" / "api.sock"
+def listening(directory: Path, name: str) -> ListenConfig:
+    return ListenConfig(
+        host="127.0.0.1",
+        port=0,
+        socket_path=directory / name / "api.sock",
+        users_socket=directory / "users" / "api.sock",
     )
 
 
 def is_served(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as asking:
-        return asking.connect_ex(str(path)) == 0
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(str(path)) == 0
 
 
-async def test_a_second_agent_leaves_the_users_of_the_first_one_alone(tmp_path: Path) -> None:
+async def test_second_agent_leaves_users_socket_alone(tmp_path: Path) -> None:
     first, second = (listening(tmp_path, name) for name in ("first", "second"))
     start = partial(serve, _nothing, _nothing)
     async with trio.open_nursery() as nursery:
@@ -43,7 +46,7 @@ async def test_a_second_agent_leaves_the_users_of_the_first_one_alone(tmp_path: 
     assert not first.users_socket.exists()
 
 
-async def test_what_an_agent_before_left_is_replaced(tmp_path: Path) -> None:
+async def test_stale_users_socket_is_replaced(tmp_path: Path) -> None:
     where = listening(tmp_path, "first")
     where.users_socket.parent.mkdir()
     with socket.socket(socket.AF_UNIX) as left:

@@ -19,14 +19,14 @@ from node.base.security import keys
 ROOT = Path(__file__).parents[3]
 
 
-def written(tmp_path: Path, text: str) -> Path:
+def write_config(tmp_path: Path, text: str) -> Path:
     path = tmp_path / "agent.toml"
     path.write_text(text)
     return path
 
 
-def test_an_empty_file_makes_a_node_on_loopback(tmp_path):
-    config = load(written(tmp_path, ""))
+def test_empty_file_configures_node_on_loopback(tmp_path):
+    config = load(write_config(tmp_path, ""))
     assert config == AgentConfig()
     assert config.api.host == config.gossip.host == "127.0.0.1"
     assert config.node_name
@@ -34,9 +34,9 @@ def test_an_empty_file_makes_a_node_on_loopback(tmp_path):
     assert config.cluster_keys() is None
 
 
-def test_quantities_are_taken_as_people_write_them(tmp_path):
+def test_human_readable_quantities_are_parsed(tmp_path):
     config = load(
-        written(
+        write_config(
             tmp_path,
             """
             [resources]
@@ -57,7 +57,7 @@ def test_quantities_are_taken_as_people_write_them(tmp_path):
         )
     )
     assert (config.resources.cpu_milli, config.resources.memory_bytes) == (1500, 2 << 30)
-    assert config.resources.permission()["cpu_ratio_permille"] == 2000
+    assert config.resources.overcommit_settings()["cpu_ratio_permille"] == 2000
     assert (config.runtime.start_timeout_s, config.runtime.log_bytes_max) == (90.0, 1 << 20)
     assert config.scheduler.lost_grace_s == 3.0
     assert config.node.labels == {"disk": "ssd", "gpu": ""}
@@ -113,19 +113,19 @@ def test_quantities_are_taken_as_people_write_them(tmp_path):
         ({"log": {"level": "loud"}}, "log.level: 'loud' is not valid; expected one of debug, info, warning, error"),
     ],
 )
-def test_what_is_wrong_is_said_in_one_line_with_field_value_and_what_would_be_right(tables, message):
+def test_error_is_one_line_with_field_value_and_expectation(tables, message):
     with pytest.raises(InvalidConfig) as refused:
         from_tables(tables)
     assert message in str(refused.value)
     assert "\n" not in str(refused.value)
 
 
-def test_with_a_key_a_node_may_listen_anywhere(tmp_path):
+def test_cluster_key_allows_non_loopback_addresses(tmp_path):
     tables = {"cluster": {"key_file": "/k"}, "api": {"host": "0.0.0.0"}, "gossip": {"host": "10.0.0.1"}}
     assert from_tables(tables).api.host == "0.0.0.0"
 
 
-def test_sections_made_in_python_are_checked_too():
+def test_sections_constructed_in_python_are_validated():
     with pytest.raises(InvalidConfig):
         ApiSection(port=0)
     with pytest.raises(InvalidConfig):
@@ -135,13 +135,13 @@ def test_sections_made_in_python_are_checked_too():
 
 
 @pytest.mark.parametrize("text", ["x", "[api", "a = 1\na = 2", "[api]\nport = 1\n[api]\n"])
-def test_a_file_that_is_no_toml_is_one_line(tmp_path, text):
+def test_invalid_toml_gives_one_line_error(tmp_path, text):
     with pytest.raises(InvalidConfig) as refused:
-        load(written(tmp_path, text))
+        load(write_config(tmp_path, text))
     assert "\n" not in str(refused.value)
 
 
-def test_files_that_can_not_be_read_are_named(tmp_path):
+def test_unreadable_file_error_names_the_file(tmp_path):
     binary = tmp_path / "binary"
     binary.write_bytes(b"\xff\xfe\x00")
     for path in (tmp_path / "missing", tmp_path, binary):
@@ -149,7 +149,7 @@ def test_files_that_can_not_be_read_are_named(tmp_path):
             load(path)
 
 
-def test_what_is_written_is_read_back(tmp_path):
+def test_config_round_trips_through_toml(tmp_path):
     tables = {
         "node": {"name": "n1", "labels": {"disk": 'a "quoted" \\ one', "é/x": "ü\n"}, "number": 7},
         "cluster": {"key_file": "/etc/fofoca.key", "seeds": ["10.0.0.1:7946", "[::1]:1"]},
@@ -158,16 +158,16 @@ def test_what_is_written_is_read_back(tmp_path):
     }
     tables["node"]["labels"].pop("é/x")
     config = from_tables(tables)
-    assert load(written(tmp_path, reference.to_toml(config))) == config
+    assert load(write_config(tmp_path, reference.to_toml(config))) == config
     assert reference.to_toml(AgentConfig()) == ""
 
 
-def test_the_documentation_is_generated_from_the_declarations():
+def test_documentation_matches_declarations():
     documented = (ROOT / "docs" / "config.md").read_text()
     assert documented == reference.document(), "run: python -m node.base.config.reference > docs/config.md"
 
 
-def test_every_setting_says_what_it_means():
+def test_every_setting_is_documented():
     for section in all_sections():
         assert section.about.endswith(".")
         for field, _ in fields_of(section):
@@ -176,7 +176,7 @@ def test_every_setting_says_what_it_means():
             assert field.default is not None or declaration.unset, f"{field.name}: say what happens without a value"
 
 
-def test_a_key_file_is_for_its_owner_alone(tmp_path):
+def test_key_file_must_be_accessible_only_to_owner(tmp_path):
     path = tmp_path / "key"
     keys.create_key(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -189,7 +189,7 @@ def test_a_key_file_is_for_its_owner_alone(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"AAAA", b"!" * 44, b"A" * 43, b"\xff" * 32])
-def test_a_file_that_holds_no_key_is_refused(tmp_path, content):
+def test_malformed_key_file_is_rejected(tmp_path, content):
     path = tmp_path / "key"
     path.write_bytes(content)
     path.chmod(0o600)
@@ -197,7 +197,7 @@ def test_a_file_that_holds_no_key_is_refused(tmp_path, content):
         keys.read_keys(path)
 
 
-def test_the_configuration_does_not_pull_in_the_network(tmp_path):
+def test_config_module_does_not_import_network_libraries(tmp_path):
     source = (ROOT / "node" / "base" / "config" / "agent.py").read_text()
     imported = {
         alias.name for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Import) for alias in node.names
@@ -206,8 +206,8 @@ def test_the_configuration_does_not_pull_in_the_network(tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_from_windows_are_read(tmp_path, encoding):
-    written(tmp_path, "").write_bytes('[node]\r\nname = "n7"\r\n'.encode(encoding))
+def test_files_with_windows_encodings_are_read(tmp_path, encoding):
+    write_config(tmp_path, "").write_bytes('[node]\r\nname = "n7"\r\n'.encode(encoding))
     assert load(tmp_path / "agent.toml").node_name == "n7"
     key = tmp_path / "key"
     keys.create_key(key)
@@ -216,7 +216,7 @@ def test_files_from_windows_are_read(tmp_path, encoding):
     assert keys.read_keys(key).primary == primary
 
 
-def test_a_password_is_in_no_message(tmp_path):
+def test_error_message_does_not_leak_password(tmp_path):
     password = tmp_path / "password"
     known = {"kind": "etcd", "etcd_urls": ["http://127.0.0.1:1"], "etcd_user": "u", "etcd_password_file": str(password)}
     ledger = from_tables({"ledger": known}).ledger

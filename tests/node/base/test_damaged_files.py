@@ -9,7 +9,7 @@ import pytest
 
 from node.base.host.set_aside import set_aside
 from node.containers.network.records import AttachmentRecords
-from node.containers.runtime.directory import REMOVED, all_directories, finish_removals
+from node.containers.runtime.directory import REMOVED_SUFFIX, all_directories, finish_removals
 from node.driver import load_history
 from node.driver.home_registry import HomeRegistry
 from node.peers.events.log import EventLog
@@ -38,7 +38,7 @@ def test_set_aside_never_replaces_an_earlier_copy(tmp_path: Path) -> None:
 
 
 def test_listing_containers_deletes_nothing(tmp_path: Path) -> None:
-    (half_removed := tmp_path / f".1.0.1{REMOVED}").mkdir()
+    (half_removed := tmp_path / f".1.0.1{REMOVED_SUFFIX}").mkdir()
     assert all_directories(tmp_path) == []
     assert half_removed.exists()
     finish_removals(tmp_path)

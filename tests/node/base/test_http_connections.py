@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from node.base import logs
-from node.base.http.connections import Connections, accept
+from node.base.http.connections import ServerConnections, accept
 
 
-class Short:
+class FailingListener:
     """A listener whose host has no file descriptors left, the first times."""
 
     def __init__(self, listener: trio.SocketListener, failures: int) -> None:
@@ -31,49 +31,49 @@ async def dial(listener: trio.SocketListener) -> trio.SocketStream:
     return await trio.open_tcp_stream(*listener.socket.getsockname())
 
 
-async def test_no_more_are_served_than_there_are_slots_and_failures_cost_none() -> None:
+async def test_connections_are_limited_by_slots_and_accept_errors_leak_none() -> None:
     serving: list[trio.SocketStream] = []
-    go_on = trio.Event()
+    release = trio.Event()
 
     async def serve(stream: trio.SocketStream) -> None:
         serving.append(stream)
-        await go_on.wait()
+        await release.wait()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     with trio.fail_after(20):
         async with listener, trio.open_nursery() as nursery:
             slots = trio.Semaphore(2)
-            nursery.start_soon(accept, Short(listener, 3), slots, nursery, serve, logs.get("test"))
+            nursery.start_soon(accept, FailingListener(listener, 3), slots, nursery, serve, logs.get("test"))
             callers = [await dial(listener) for _ in range(3)]
             while len(serving) < 2:
                 await trio.sleep(0.01)
             await trio.testing.wait_all_tasks_blocked(0.05)
             assert (len(serving), slots.value) == (2, 0)
-            go_on.set()
+            release.set()
             assert [await caller.receive_some() for caller in callers] == [b"", b"", b""]
             nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("grace_s", [0.05, 20.0])
-async def test_the_end_closes_the_idle_at_once_and_lets_others_finish_for_a_while(grace_s: float) -> None:
-    told: list[str] = []
+async def test_shutdown_closes_idle_connections_and_gives_active_ones_a_grace_period(grace_s: float) -> None:
+    outcomes: list[str] = []
 
     async def serve(stream: trio.SocketStream) -> None:
         """Finish by a second word, which is waited for as libraries do that let nobody cancel them."""
         if await stream.receive_some() == b"idle":
             with connections.while_idle():
                 await trio.sleep_forever()
-            told.append("idle")
+            outcomes.append("idle")
             return
         ending.set()
         with trio.CancelScope(shield=True), suppress(trio.ClosedResourceError):
             await stream.receive_some()
-            told.append("finished")
+            outcomes.append("finished")
 
     async def at_end() -> None:
-        assert connections.ending
+        assert connections.shutting_down
 
-    connections, ending = Connections(serve, 60.0, grace_s, logs.get("test")), trio.Event()
+    connections, ending = ServerConnections(serve, 60.0, grace_s, logs.get("test")), trio.Event()
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     with trio.fail_after(15):
         async with listener, trio.open_nursery() as nursery:
@@ -82,7 +82,7 @@ async def test_the_end_closes_the_idle_at_once_and_lets_others_finish_for_a_whil
             await busy.send_all(b"busy")
 
             async def run() -> None:
-                async with connections.taken([(listener, trio.Semaphore(9))], at_end):
+                async with connections.accept_from([(listener, trio.Semaphore(9))], at_end):
                     await ending.wait()
                     await trio.testing.wait_all_tasks_blocked(0.05)
                     server.cancel()
@@ -90,7 +90,7 @@ async def test_the_end_closes_the_idle_at_once_and_lets_others_finish_for_a_whil
             with trio.CancelScope() as server:
                 nursery.start_soon(finish, idle, busy, grace_s)
                 await run()
-    assert told == (["idle", "finished"] if grace_s > 1 else ["idle"])
+    assert outcomes == (["idle", "finished"] if grace_s > 1 else ["idle"])
 
 
 async def finish(idle: trio.SocketStream, busy: trio.SocketStream, grace_s: float) -> None:

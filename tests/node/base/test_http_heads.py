@@ -9,17 +9,17 @@ import h11
 import pytest
 import trio
 
-from node.base.http.heads import HeadTooLarge, Malformed, next_head, read_head, read_length, read_raw_head
+from node.base.http.heads import HeadTooLarge, Malformed, next_head, parse_content_length, parse_head, parse_raw_head
 
 HEAD = b"GET / HTTP/1.1\r\nHost: x\r\nEmpty:\r\nBlanks: \t a  b\t \r\nLast:\xe9"
 
 
-def test_names_stay_as_they_were_sent_and_values_lose_the_blanks_around_them() -> None:
+def test_header_names_keep_their_case_and_values_are_trimmed() -> None:
     fields = [("Host", "x"), ("Empty", ""), ("Blanks", "a  b"), ("Last", "\xe9")]
-    assert read_head(HEAD) == ("GET / HTTP/1.1", fields)
+    assert parse_head(HEAD) == ("GET / HTTP/1.1", fields)
     raw = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in fields]
-    assert read_raw_head(HEAD) == (b"GET / HTTP/1.1", raw)
-    assert read_head(b"GET / HTTP/1.1") == ("GET / HTTP/1.1", [])
+    assert parse_raw_head(HEAD) == (b"GET / HTTP/1.1", raw)
+    assert parse_head(b"GET / HTTP/1.1") == ("GET / HTTP/1.1", [])
 
 
 @pytest.mark.parametrize(
@@ -40,28 +40,28 @@ def test_names_stay_as_they_were_sent_and_values_lose_the_blanks_around_them() -
         (b"A" * 257 + b": b", "no field"),
     ],
 )
-def test_what_two_readers_could_understand_differently_is_refused(line: bytes, why: str) -> None:
+def test_ambiguous_header_line_is_rejected(line: bytes, why: str) -> None:
     for head in (HEAD + b"\r\n" + line, b"GET / HTTP/1.1\r\n" + line + b"\r\nHost: x"):
-        for read in (read_head, read_raw_head):
+        for read in (parse_head, parse_raw_head):
             with pytest.raises(Malformed, match=why):
                 read(head)
 
 
 @pytest.mark.parametrize("text", [b"", b"+1", b"-1", b"1 ", b"1, 1", b"0x1", b"1" * 16, "²", "٣"])
-def test_a_length_is_one_whole_number(text: bytes | str) -> None:
-    assert read_length(b"012") == read_length("12") == 12
-    assert read_length(text) is None
+def test_content_length_must_be_single_integer(text: bytes | str) -> None:
+    assert parse_content_length(b"012") == parse_content_length("12") == 12
+    assert parse_content_length(text) is None
 
 
-async def test_a_head_in_pieces_is_the_same_and_a_wrong_one_is_refused_before_its_end() -> None:
+async def test_fragmented_head_is_reassembled_and_malformed_head_fails_early() -> None:
     async def next_of(sent: bytes, piece: int, bytes_max: int = 100) -> tuple[bytes | None, bytes]:
         buffer, pieces = bytearray(), iter([sent[at : at + piece] for at in range(0, len(sent), piece)])
 
         async def more() -> bool:
             await trio.lowlevel.checkpoint()
-            came = next(pieces, b"")
-            buffer.extend(came)
-            return bool(came)
+            chunk = next(pieces, b"")
+            buffer.extend(chunk)
+            return bool(chunk)
 
         return await next_head(buffer, more, bytes_max), bytes(buffer)
 
@@ -76,15 +76,15 @@ async def test_a_head_in_pieces_is_the_same_and_a_wrong_one_is_refused_before_it
 
 
 @pytest.mark.parametrize("piece", [b" ", b"a ", b"a", b"a:", b"a:\r\n", b"a: \t", b"\r\n", b"\xff"])
-def test_no_head_takes_long(piece: bytes) -> None:
+def test_pathological_head_is_parsed_quickly(piece: bytes) -> None:
     head = b"GET / HTTP/1.1\r\nA:" + piece * (64 * 1024 // len(piece)) + b"\0"
-    begun_s = time.process_time()
+    start_s = time.process_time()
     with pytest.raises(Malformed):
-        read_head(head)
-    assert time.process_time() - begun_s < 0.5
+        parse_head(head)
+    assert time.process_time() - start_s < 0.5
 
 
-def test_what_is_taken_means_the_same_to_another_reader() -> None:
+def test_accepted_heads_parse_identically_in_h11() -> None:
     rng, same = random.Random(3), 0
     pieces = (b"\r\n", b"\n", b"\r", b" ", b"\t", b":", b"\0", b"\x7f", b"\xe9", b"\x85", b"\xa0", b"\x0b", b"", b",")
     for _ in range(4_000):
@@ -95,7 +95,7 @@ def test_what_is_taken_means_the_same_to_another_reader() -> None:
         other = h11.Connection(h11.SERVER)
         other.receive_data(bytes(head) + b"\r\n\r\n")
         try:
-            line, fields = read_raw_head(bytes(head))
+            line, fields = parse_raw_head(bytes(head))
             request = other.next_event()
         except (Malformed, h11.RemoteProtocolError):
             continue

@@ -10,12 +10,12 @@ import trio.testing
 from node.base.keyed_locks import KeyedLocks
 
 
-async def test_tasks_take_turns_in_the_order_of_coming(autojump_clock: trio.testing.MockClock) -> None:
-    turns, order, inside = KeyedLocks(), list[int](), list[int]()
+async def test_lock_is_granted_in_fifo_order(autojump_clock: trio.testing.MockClock) -> None:
+    locks, order, inside = KeyedLocks(), list[int](), list[int]()
 
-    async def one(number: int) -> None:
+    async def contend(number: int) -> None:
         await trio.sleep(number / 10)
-        async with turns.acquire("a"):
+        async with locks.acquire("a"):
             inside.append(number)
             assert inside == [number]
             await trio.sleep(1)
@@ -24,51 +24,51 @@ async def test_tasks_take_turns_in_the_order_of_coming(autojump_clock: trio.test
 
     async with trio.open_nursery() as nursery:
         for number in range(5):
-            nursery.start_soon(one, number)
+            nursery.start_soon(contend, number)
     assert order == [0, 1, 2, 3, 4]
-    assert "a" not in turns
+    assert "a" not in locks
 
 
-async def test_another_name_has_a_turn_of_its_own(autojump_clock: trio.testing.MockClock) -> None:
-    turns = KeyedLocks()
-    async with turns.acquire("a"):
+async def test_different_keys_have_independent_locks(autojump_clock: trio.testing.MockClock) -> None:
+    locks = KeyedLocks()
+    async with locks.acquire("a"):
         with trio.fail_after(1):
-            async with turns.acquire("b"):
-                assert "b" in turns
-    assert "b" not in turns
+            async with locks.acquire("b"):
+                assert "b" in locks
+    assert "b" not in locks
 
 
-async def test_who_waited_to_the_deadline_goes_on_and_takes_no_turn(
+async def test_waiter_proceeds_without_lock_at_deadline(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    turns, told = KeyedLocks(), list[str]()
+    locks, log = KeyedLocks(), list[str]()
 
     async def hold() -> None:
-        async with turns.acquire("a"):
+        async with locks.acquire("a"):
             await trio.sleep(10)
-            told.append("held")
+            log.append("held")
 
     async def late(deadline_s: float, name: str) -> None:
-        async with turns.acquire("a", deadline_s):
-            told.append(name)
+        async with locks.acquire("a", deadline_s):
+            log.append(name)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(hold)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(late, trio.current_time() + 1, "late")
         nursery.start_soon(late, inf, "patient")
-    assert told == ["late", "held", "patient"]
-    assert "a" not in turns
+    assert log == ["late", "held", "patient"]
+    assert "a" not in locks
 
 
-async def test_a_cancelled_waiter_leaves_nothing(autojump_clock: trio.testing.MockClock) -> None:
-    turns = KeyedLocks()
+async def test_cancelled_waiter_leaves_no_entry(autojump_clock: trio.testing.MockClock) -> None:
+    locks = KeyedLocks()
 
     async def impatient() -> None:
         with trio.move_on_after(1):
-            async with turns.acquire("a"):
+            async with locks.acquire("a"):
                 raise AssertionError("two at once")
 
-    async with turns.acquire("a"), trio.open_nursery() as nursery:
+    async with locks.acquire("a"), trio.open_nursery() as nursery:
         nursery.start_soon(impatient)
-    assert "a" not in turns
+    assert "a" not in locks

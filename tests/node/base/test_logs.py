@@ -28,7 +28,7 @@ def written():
     logging.getLogger("fofoca").setLevel(logging.NOTSET)
 
 
-def test_a_json_line_carries_the_fields(written):
+def test_json_line_includes_fields(written):
     stream = written(style="json", node="n1")
     logs.get("peers").warning("refused", sender="n2", count=3, why=ValueError("x"))
     event = json.loads(stream.getvalue())
@@ -39,7 +39,7 @@ def test_a_json_line_carries_the_fields(written):
 
 
 @pytest.mark.parametrize("style", ["json", "text"])
-def test_nothing_from_outside_can_forge_a_line(written, style):
+def test_untrusted_input_cannot_forge_log_line(written, style):
     stream = written(style=style)
     logs.get("api").info("bad name\nERROR fake", name="x\r\n\x1b[2Jy")
     assert stream.getvalue().count("\n") == 1
@@ -55,13 +55,13 @@ def test_control_characters_in_a_traceback_are_escaped(written):
     assert "bad name \\x1b[2J\\u202e" in stream.getvalue()
 
 
-def test_a_line_has_a_bound(written):
+def test_line_length_is_bounded(written):
     stream = written(style="text")
     logs.get("api").info("x" * 100_000, name="y" * 100_000)
     assert len(stream.getvalue()) < 5_000
 
 
-def test_only_what_matters_is_written(written):
+def test_messages_below_configured_level_are_dropped(written):
     stream = written(level="warning", style="text")
     logs.get("api").info("quiet")
     logging.getLogger("library").info("quiet")
@@ -70,7 +70,7 @@ def test_only_what_matters_is_written(written):
     assert "loud" in stream.getvalue()
 
 
-def test_our_bugs_leave_their_traceback_in_the_log(written):
+def test_exception_is_logged_with_traceback(written):
     for style in ("json", "text"):
         stream = written(style=style)
         try:

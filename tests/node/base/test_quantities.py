@@ -11,21 +11,21 @@ from hypothesis import strategies as st
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.cli.output import cores
-from scheduler.model.formatting import first_of, format_duration, format_size
+from scheduler.model.formatting import abbreviate_list, format_duration, format_size
 
 
 @pytest.mark.parametrize(
     ("text", "milli"),
     [("250m", 250), ("1", 1000), ("1.5", 1500), ("0.001", 1), (".5", 500), ("64", 64_000), (" 2 ", 2000)],
 )
-def test_cores_become_millicores(text, milli):
+def test_cores_are_parsed_to_millicores(text, milli):
     assert parse_cpu(text) == milli
 
 
 @pytest.mark.parametrize(
     "text", ["", "m", "0", "0m", "-1", "0.0001", "1.5m", "1k", "1e3", "inf", "nan", "٣", "1 m", "9" * 50]
 )
-def test_what_is_no_amount_of_cores_is_refused(text):
+def test_invalid_cpu_amount_is_rejected(text):
     with pytest.raises(InvalidValue) as refused:
         parse_cpu(text, "cpu")
     assert (refused.value.field, refused.value.value) == ("cpu", text)
@@ -40,14 +40,14 @@ def test_what_is_no_amount_of_cores_is_refused(text):
         ("64 MB", 64 << 20), ("2 gib", 2 << 30),
     ],
 )  # fmt: skip
-def test_sizes_count_in_powers_of_1024(text, size_bytes):
+def test_sizes_use_powers_of_1024(text, size_bytes):
     assert parse_size(text) == size_bytes
 
 
 @pytest.mark.parametrize(
     "text", ["", "M", "64Q", "0", "0M", "-1M", "1e9", "64 M M", "0x10", "1,5G", "9" * 39 + "P", "5000P"]
 )
-def test_what_is_no_size_is_refused(text):
+def test_invalid_size_is_rejected(text):
     with pytest.raises(InvalidValue, match="powers of 1024"):
         parse_size(text)
 
@@ -74,41 +74,41 @@ def test_what_is_no_size_is_refused(text):
         ("1-00:00:30", 86_430),
     ],
 )
-def test_durations_become_seconds(text, seconds):
+def test_durations_are_parsed_to_seconds(text, seconds):
     assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "s", "5x", "-1s", "1h-1m", "1:30", "1:70:00", "1 5m", "5M", "soon", "99999d", "1e3"]
 )
-def test_what_is_no_duration_is_refused(text):
+def test_invalid_duration_is_rejected(text):
     with pytest.raises(InvalidValue):
         parse_duration(text)
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_a_quantity_or_refused(text):
+def test_any_text_parses_or_raises_invalid_value(text):
     for parse in (parse_cpu, parse_size, parse_duration):
         with suppress(InvalidValue):
             assert parse(text) >= 0
 
 
 @given(st.integers(1, 10**9))
-def test_cores_are_written_as_they_are_read(milli):
+def test_cores_round_trip_through_formatting(milli):
     assert parse_cpu(cores(milli)) == milli
 
 
 @given(st.integers(1, 10**15))
-def test_a_written_size_is_near_the_real_one(size_bytes):
+def test_formatted_size_is_close_to_exact_value(size_bytes):
     assert abs(parse_size(format_size(size_bytes)) - size_bytes) <= size_bytes * 0.06
 
 
 @given(st.floats(0, 10**7))
-def test_a_written_duration_is_near_the_real_one(seconds):
+def test_formatted_duration_is_close_to_exact_value(seconds):
     assert abs(parse_duration(format_duration(seconds)) - seconds) <= max(0.06, seconds * 0.05)
 
 
-def test_what_people_read_is_short():
+def test_formatted_quantities_are_compact():
     assert [cores(each) for each in (0, 250, 1000, 1500)] == ["0", "250m", "1", "1.5"]
     assert [format_size(each) for each in (0, 512, 64 << 20, 3 << 29)] == ["0", "512", "64M", "1.5G"]
     assert [format_duration(each) for each in (0.5, 3, 12.34, 300, 5400, 187_200)] == [
@@ -121,5 +121,5 @@ def test_what_people_read_is_short():
     ]
 
 
-def test_a_list_that_is_cut_says_how_many_are_left_out():
-    assert [first_of(["n1", "n2", "n3"], count) for count in (2, 3)] == ["n1, n2 and 1 more", "n1, n2, n3"]
+def test_truncated_list_shows_number_of_omitted_items():
+    assert [abbreviate_list(["n1", "n2", "n3"], count) for count in (2, 3)] == ["n1, n2 and 1 more", "n1, n2, n3"]

@@ -7,14 +7,14 @@ from datetime import datetime
 import pytest
 
 from node.base.errors import InvalidValue
-from node.base.notation.timestamps import parse_since, read_moment
+from node.base.notation.timestamps import parse_since, parse_timestamp
 
 NOW = datetime(2026, 6, 15, 12, 30, 5)
 
 
 def read(text: str, *, past: bool = False) -> str:
-    moment = read_moment(text, "begin", NOW.timestamp(), past=past)
-    return datetime.fromtimestamp(moment).isoformat(timespec="seconds")
+    timestamp = parse_timestamp(text, "begin", NOW.timestamp(), past=past)
+    return datetime.fromtimestamp(timestamp).isoformat(timespec="seconds")
 
 
 @pytest.mark.parametrize(
@@ -39,11 +39,11 @@ def read(text: str, *, past: bool = False) -> str:
         ("2027-01-31T16:30:01", "2027-01-31T16:30:01"),
     ],
 )
-def test_a_moment_is_the_next_that_is_meant(text: str, moment: str) -> None:
+def test_partial_timestamp_resolves_to_next_occurrence(text: str, moment: str) -> None:
     assert read(text) == moment
 
 
-def test_of_records_it_is_the_last() -> None:
+def test_past_mode_resolves_to_today_or_most_recent_date() -> None:
     assert read("16:00", past=True) == "2026-06-15T16:00:00"
     assert read("midnight", past=True) == "2026-06-15T00:00:00"
     assert read("12/24", past=True) == "2025-12-24T00:00:00"
@@ -51,14 +51,14 @@ def test_of_records_it_is_the_last() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "soon", "25:00", "13/40", "now+x", "16:00x", "2027-02-30", "13:00pm", "T"])
-def test_what_is_no_moment_is_named(text: str) -> None:
+def test_invalid_timestamp_error_names_the_field(text: str) -> None:
     with pytest.raises(InvalidValue, match="begin"):
         read(text)
 
 
-def test_what_has_been_is_so_long_ago_or_by_the_clock() -> None:
-    moments = [parse_since(text, NOW.timestamp()) for text in ("10m", "16:30", "2026-01-31T08:00")]
-    assert [datetime.fromtimestamp(each) for each in moments] == [
+def test_since_accepts_duration_time_of_day_or_date() -> None:
+    timestamps = [parse_since(text, NOW.timestamp()) for text in ("10m", "16:30", "2026-01-31T08:00")]
+    assert [datetime.fromtimestamp(each) for each in timestamps] == [
         datetime(2026, 6, 15, 12, 20, 5), datetime(2026, 6, 14, 16, 30), datetime(2026, 1, 31, 8),
     ]  # fmt: skip
     with pytest.raises(InvalidValue, match="since"):
@@ -74,5 +74,5 @@ def test_what_has_been_is_so_long_ago_or_by_the_clock() -> None:
         ("2026-01-31 08:00:00", datetime(2026, 1, 31, 8)),
     ],
 )
-def test_logs_begin_where_other_tools_words_say(text: str, moment: datetime) -> None:
+def test_since_accepts_formats_of_other_tools(text: str, moment: datetime) -> None:
     assert datetime.fromtimestamp(parse_since(text, NOW.timestamp())) == moment

@@ -18,7 +18,7 @@ tokens = Tokens(KEY)
 
 
 @pytest.mark.parametrize("role", list(Role))
-def test_a_token_speaks_for_the_user_and_role_it_was_made_for(role):
+def test_token_carries_user_and_role(role):
     text = tokens.create("ana", role, NOW, lifetime_s=100)
     claims = tokens.read(text, NOW)
     assert (claims.name, claims.role) == ("ana", role)
@@ -27,37 +27,37 @@ def test_a_token_speaks_for_the_user_and_role_it_was_made_for(role):
     assert not set(text) & set("+/= \n")
 
 
-def test_a_token_ends_with_its_time():
+def test_token_expires_after_its_lifetime():
     text = tokens.create("ana", "user", NOW, lifetime_s=100)
     assert tokens.read(text, NOW + 99.9)
     with pytest.raises(ExpiredToken, match="expired"):
         tokens.read(text, NOW + 100)
 
 
-def test_a_token_from_the_future_is_not_taken_but_a_little_skew_is():
+def test_future_token_is_rejected_beyond_clock_skew_tolerance():
     text = tokens.create("ana", "user", NOW)
     assert tokens.read(text, NOW - 200)
     with pytest.raises(ExpiredToken, match="clock"):
         tokens.read(text, NOW - 1000)
 
 
-def test_a_token_of_another_cluster_is_forged():
+def test_token_of_another_cluster_is_rejected_as_forged():
     with pytest.raises(ForgedToken):
         tokens.read(Tokens(bytes(32)).create("ana", "admin", NOW), NOW)
 
 
-def test_no_part_of_a_token_can_be_changed():
+def test_modified_token_is_rejected():
     text = tokens.create("ana", "user", NOW)
     _, payload, mac = text.split(".")
     claims = msgspec.msgpack.decode(base64.urlsafe_b64decode(payload + "=="))
     claims[1] = "admin"
-    better = base64.urlsafe_b64encode(msgspec.msgpack.encode(claims)).rstrip(b"=").decode()
-    for forged in (f"fof1.{better}.{mac}", f"fof1.{payload}.", f"fof1..{mac}", f"fof1.{payload}.{mac[:-4]}"):
+    escalated = base64.urlsafe_b64encode(msgspec.msgpack.encode(claims)).rstrip(b"=").decode()
+    for forged in (f"fof1.{escalated}.{mac}", f"fof1.{payload}.", f"fof1..{mac}", f"fof1.{payload}.{mac[:-4]}"):
         with pytest.raises(ForgedToken):
             tokens.read(forged, NOW)
 
 
-def test_what_is_signed_but_unknown_is_not_believed():
+def test_signed_token_with_invalid_claims_is_rejected():
     for claims in (["ana", "emperor", 0, 2**40], ["ana", "user", 0], {"name": "ana"}, 3):
         payload = msgspec.msgpack.encode(claims)
         text = ".".join(
@@ -76,13 +76,13 @@ def test_what_is_signed_but_unknown_is_not_believed():
 @pytest.mark.parametrize(
     "text", ["", "x", "fof1", "fof1.a", "fof2.AAAA.BBBB", "fof1.ä.B", "fof1.A.B.C", "fof1.!.!", "x" * 9999]
 )
-def test_what_is_no_token_is_malformed(text):
+def test_malformed_token_is_rejected(text):
     with pytest.raises(BadToken):
         tokens.read(text, NOW)
 
 
 @given(st.text(max_size=200))
-def test_any_text_that_was_never_signed_is_refused_as_a_bad_token(text):
+def test_any_unsigned_text_is_rejected_as_bad_token(text):
     with pytest.raises(BadToken):
         tokens.read(text, NOW)
     with pytest.raises(BadToken):
@@ -90,18 +90,18 @@ def test_any_text_that_was_never_signed_is_refused_as_a_bad_token(text):
 
 
 @pytest.mark.parametrize("name", ["", "-a", ".", "..", ".a", "a/b", "A", "a b", "a\n", "ä", "x" * 33, None, 3])
-def test_names_that_could_be_paths_or_options_are_no_users(name):
+def test_user_names_resembling_paths_or_options_are_rejected(name):
     with pytest.raises(InvalidValue) as refused:
         tokens.create(name, "user", NOW)
     assert refused.value.field == "user"
 
 
 @pytest.mark.parametrize("name", ["a", "ana", "_x", "ana.maria-2", "0", "x" * 32])
-def test_ordinary_names_are_users(name):
+def test_ordinary_user_names_are_accepted(name):
     assert tokens.read(tokens.create(name, "user", NOW), NOW).name == name
 
 
-def test_wrong_roles_and_lifetimes_are_named():
+def test_invalid_role_or_lifetime_is_explained():
     with pytest.raises(InvalidValue, match="expected one of user, operator, admin, door"):
         tokens.create("ana", "root", NOW)
     for lifetime_s in (0, -1, 1e12, float("nan")):
@@ -109,7 +109,7 @@ def test_wrong_roles_and_lifetimes_are_named():
             tokens.create("ana", "user", NOW, lifetime_s)
 
 
-def test_a_token_is_good_under_every_key_of_the_ring_and_signed_under_the_first():
+def test_token_is_signed_with_primary_key_and_verified_with_any_key():
     old, new = KEY, bytes([7]) * 32
     before = Tokens(old).create("ana", "user", NOW)
     both = Tokens(new, old)
@@ -119,6 +119,6 @@ def test_a_token_is_good_under_every_key_of_the_ring_and_signed_under_the_first(
         Tokens(new).read(before, NOW)
 
 
-def test_tokens_of_one_user_and_second_are_several() -> None:
+def test_tokens_for_same_user_and_second_have_different_ids() -> None:
     ids = {id_of(tokens.create("ana", "user", NOW)) for _ in range(10)}
     assert len(ids) > 8

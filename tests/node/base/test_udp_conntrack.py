@@ -44,7 +44,7 @@ sent(b"4", new)
 
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
-def test_datagrams_from_one_port_go_elsewhere_once_where_they_went_is_forgotten() -> None:
+def test_udp_flow_is_redirected_after_its_conntrack_entry_is_deleted() -> None:
     command = ["unshare", "--net", sys.executable, "-c", SCRIPT]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from node.base.version import RELEASE, built, version
+from node.base.version import RELEASE, build_version, version
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 
@@ -35,21 +35,21 @@ def checkout(tmp_path):
     return Checkout(tmp_path)
 
 
-def follows(newer, older):
+def is_newer(newer, older):
     return subprocess.run(["dpkg", "--compare-versions", newer, "gt", older], check=False).returncode == 0
 
 
-def test_each_commit_has_a_higher_version(checkout):
+def test_each_commit_has_higher_version(checkout):
     versions = [RELEASE]
     for count in range(2, 12):
         commit = checkout.commit()
         versions.append(version(checkout.path))
-        assert versions[-1] == f"{RELEASE}+{count}.g{commit}" == built(checkout.path)
+        assert versions[-1] == f"{RELEASE}+{count}.g{commit}" == build_version(checkout.path)
     if shutil.which("dpkg"):
-        assert all(follows(newer, older) for older, newer in pairwise(versions))
+        assert all(is_newer(newer, older) for older, newer in pairwise(versions))
 
 
-def test_git_is_asked_once_a_commit(checkout, monkeypatch, tmp_path):
+def test_git_runs_once_per_commit(checkout, monkeypatch, tmp_path):
     former = version(checkout.path)
     commit = checkout.commit()
     newer = version(checkout.path)
@@ -65,29 +65,29 @@ def test_git_is_asked_once_a_commit(checkout, monkeypatch, tmp_path):
     assert (version(str(tmp_path / "other")), version(checkout.path)) == (newer, former)
 
 
-def test_a_build_of_what_is_not_committed_follows_its_commit(checkout, tmp_path):
+def test_build_with_uncommitted_changes_sorts_after_its_commit(checkout, tmp_path):
     former = version(checkout.path)
     (tmp_path / "file").write_text("a change")
-    changed = built(checkout.path)
+    changed = build_version(checkout.path)
     assert changed.startswith(f"{former}.1")
-    assert changed == built(checkout.path)
+    assert changed == build_version(checkout.path)
     checkout.commit()
     if shutil.which("dpkg"):
-        assert follows(changed, former)
-        assert follows(version(checkout.path), changed)
+        assert is_newer(changed, former)
+        assert is_newer(version(checkout.path), changed)
 
 
-def test_a_clone_without_history_is_below_all_that_have_it(checkout, tmp_path):
+def test_shallow_clone_sorts_below_full_clones(checkout, tmp_path):
     commit = checkout.commit()
     clone = tmp_path / "clone"
     checkout.git("clone", "--quiet", "--depth", "1", f"file://{checkout.path}", clone)
-    assert version(str(clone)) == built(str(clone)) == f"{RELEASE}+0.g{commit}"
+    assert version(str(clone)) == build_version(str(clone)) == f"{RELEASE}+0.g{commit}"
 
 
-def test_what_was_built_says_so_without_git(tmp_path):
+def test_built_package_reports_version_without_git(tmp_path):
     site = tmp_path / "site"
     (site / "fofoca-0.1.0+7.g01234567.dist-info").mkdir(parents=True)
     assert version(str(tmp_path), [str(tmp_path / "missing"), str(site)]) == "0.1.0+7.g01234567"
-    assert version(str(tmp_path), []) == built(str(tmp_path)) == RELEASE
+    assert version(str(tmp_path), []) == build_version(str(tmp_path)) == RELEASE
     (tmp_path / "PKG-INFO").write_text("Metadata-Version: 2.4\nName: fofoca\nVersion: 0.1.0+7.g01234567\n")
-    assert built(str(tmp_path)) == "0.1.0+7.g01234567"
+    assert build_version(str(tmp_path)) == "0.1.0+7.g01234567"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import Answer, target
+from node.base.client.api_client import ApiResponse, target
 from node.base.errors import ApiProblem
 from node.cli import connect
 from node.cli.program import run
@@ -20,52 +20,52 @@ from node.cli.program import run
 class PreparedAgent:
     """Answers requests from a queue for each (method, path); the last answer is given again and again."""
 
-    answers: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
-    asked: list[tuple[str, str, Any]] = field(default_factory=list)
+    responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
+    requests: list[tuple[str, str, Any]] = field(default_factory=list)
 
-    def prepare(self, method: str, path: str, *answers: Any) -> None:
-        self.answers[(method, path)] = list(answers)
+    def prepare(self, method: str, path: str, *responses: Any) -> None:
+        self.responses[(method, path)] = list(responses)
 
-    def showing(self, token: str) -> PreparedAgent:
+    def with_token(self, token: str) -> PreparedAgent:
         return self
 
-    def get(self, path: str, *, read_timeout_s: float = 0, **query: Any) -> Answer:
-        return self._answer("GET", path, {name: value for name, value in query.items() if value is not None})
+    def get(self, path: str, *, read_timeout_s: float = 0, **query: Any) -> ApiResponse:
+        return self._respond("GET", path, {name: value for name, value in query.items() if value is not None})
 
-    def post(self, path: str, body: Any, **query: Any) -> Answer:
-        return self._answer("POST", target(path, query), body)
+    def post(self, path: str, body: Any, **query: Any) -> ApiResponse:
+        return self._respond("POST", target(path, query), body)
 
-    def patch(self, path: str, body: Any, **query: Any) -> Answer:
-        return self._answer("PATCH", target(path, query), body)
+    def patch(self, path: str, body: Any, **query: Any) -> ApiResponse:
+        return self._respond("PATCH", target(path, query), body)
 
-    def put(self, path: str, body: Any, **query: Any) -> Answer:
-        return self._answer("PUT", target(path, query), body)
+    def put(self, path: str, body: Any, **query: Any) -> ApiResponse:
+        return self._respond("PUT", target(path, query), body)
 
-    def delete(self, path: str, **query: Any) -> Answer:
-        return self._answer("DELETE", target(path, query), None)
+    def delete(self, path: str, **query: Any) -> ApiResponse:
+        return self._respond("DELETE", target(path, query), None)
 
-    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
-        return self._answer("PUT", path, b"".join(chunks))
+    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
+        return self._respond("PUT", path, b"".join(chunks))
 
     def get_stream(self, path: str, read_timeout_s: float, **query: Any) -> Iterator[bytes]:
-        yield self._answer("GET", target(path, query), None).body
+        yield self._respond("GET", target(path, query), None).body
 
     def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
-        whole = self._answer("POST", path, body).body
+        whole = self._respond("POST", path, body).body
         for start in range(0, len(whole), 7):
             yield whole[start : start + 7]
 
-    def _answer(self, method: str, path: str, given: Any) -> Answer:
-        self.asked.append((method, path, given))
-        queue = self.answers.get((method, path))
+    def _respond(self, method: str, path: str, given: Any) -> ApiResponse:
+        self.requests.append((method, path, given))
+        queue = self.responses.get((method, path))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})
-        answer = queue.pop(0) if len(queue) > 1 else queue[0]
-        if isinstance(answer, Exception):
-            raise answer
-        if isinstance(answer, Answer):
-            return answer
-        return Answer(200, {}, json.dumps(answer).encode())
+        response = queue.pop(0) if len(queue) > 1 else queue[0]
+        if isinstance(response, Exception):
+            raise response
+        if isinstance(response, ApiResponse):
+            return response
+        return ApiResponse(200, {}, json.dumps(response).encode())
 
 
 @pytest.fixture
@@ -86,9 +86,9 @@ class Result:
 def fofoca(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     monkeypatch.delenv("FOFOCA_DEBUG", raising=False)
 
-    def call(*words: str) -> Result:
+    def call(*args: str) -> Result:
         with pytest.raises(SystemExit) as ended:
-            run(words)
+            run(args)
         captured = capfdbinary.readouterr()
         assert isinstance(ended.value.code, int)
         return Result(ended.value.code, captured.out.decode(), captured.err.decode())

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-from node.base.client.api_client import Answer
+from node.base.client.api_client import ApiResponse
 
 MIB = 1 << 20
 ROW = {
@@ -17,30 +17,28 @@ ROW = {
 PATH = "/v1/services/api?owner=ana"
 
 
-def test_what_to_ask_for_is_said_and_programs_get_json_alone_while_services_are_changed(
-    fofoca: Callable[..., Any], agent: Any
-) -> None:
+def test_advice_is_printed_and_apply_keeps_json_output_clean(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/advice", [ROW])
     agent.prepare("PATCH", PATH, {})
-    said = fofoca("advise").out
-    assert "3001 api (3 tasks): asks 2 cores and 4G, needs 0.29 cores and 900M; ask for 0.35 cores and 1.062G" in said
-    assert "in all 4.95 cores" in said
+    output = fofoca("advise").out
+    assert "3001 api (3 tasks): asks 2 cores and 4G, needs 0.29 cores and 900M; ask for 0.35 cores and 1.062G" in output
+    assert "in all 4.95 cores" in output
     done = fofoca("advise", "--apply", "--json")
     assert (json.loads(done.out), done.err) == ([ROW], "api: changed\n")
     ((_, _, body),) = [each for each in agent.asked if each[0] == "PATCH"]
     assert (body["cpu_milli"], body["limit"]) == (350, {"memory_bytes": 4096 * MIB})
 
 
-def test_what_would_come_free_and_what_more_is_needed_are_told_apart(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_summary_separates_freed_from_additional_resources(fofoca: Callable[..., Any], agent: Any) -> None:
     hungry = {**ROW, "cpu_milli": 100, "ask_cpu_milli": 1200, "ask_memory_bytes": 4096 * MIB, "tasks": 1}
     agent.prepare("GET", "/v1/advice", [ROW, hungry])
     last = fofoca("advise").out.splitlines()[-1]
     assert last == "in all 4.95 cores and 8.812G would come free; 1.1 cores more would be asked for"
 
 
-def test_it_says_why_there_is_nothing_to_advise(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_empty_advice_is_explained(fofoca: Callable[..., Any], agent: Any) -> None:
     young = {**ROW, "ask_cpu_milli": None, "ask_memory_bytes": None}
-    agent.prepare("GET", "/v1/advice", Answer(200, {"x-fofoca-missing": "n3"}, b"[]"), [young])
+    agent.prepare("GET", "/v1/advice", ApiResponse(200, {"x-fofoca-missing": "n3"}, b"[]"), [young])
     done = fofoca("advise")
     assert done.out == "nothing to advise: no job has run for more than some minutes\n"
     assert "no answer from n3" in done.err

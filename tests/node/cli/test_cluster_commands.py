@@ -18,7 +18,7 @@ MEMBER = {
 }  # fmt: skip
 
 
-def test_nodes_show_how_full_they_are(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_nodes_shows_utilization(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/nodes", [NODE])
     row = fofoca("nodes").out.splitlines()[1]
     for word in ("n1", "alive", "1/4", "1G/4G", "█▎···", "33m", "64M", "queue leader, cordoned, disk=ssd, gpu"):
@@ -31,9 +31,9 @@ def test_nodes_show_how_full_they_are(fofoca: Callable[..., Any], agent: Any) ->
     assert (shown[1], shown[4].split()) == (row, ["1001.1", "a", "ana"])
 
 
-def test_a_node_says_that_it_has_no_containers_or_no_host(fofoca: Callable[..., Any], agent: Any) -> None:
-    plain, stand_in = {"runtime": "process"}, {"runtime": "process", "stand-in": "n1"}
-    lost = {**NODE, "state": "failed", "labels": stand_in}
+def test_nodes_marks_plain_process_and_failed_over_nodes(fofoca: Callable[..., Any], agent: Any) -> None:
+    plain, failover = {"runtime": "process"}, {"runtime": "process", "stand-in": "n1"}
+    lost = {**NODE, "state": "failed", "labels": failover}
     nodes = [{**NODE, "labels": plain}, {**lost, "stand_in": "n1"}, {**lost, "stand_in": ""}]
     agent.prepare("GET", "/v1/nodes", nodes)
     _, first, second, third = fofoca("nodes").out.splitlines()
@@ -43,17 +43,17 @@ def test_a_node_says_that_it_has_no_containers_or_no_host(fofoca: Callable[..., 
     assert "n1" not in third.removeprefix(str(NODE["name"])), "its stand-in is lost, too"
 
 
-def test_a_usual_row_of_a_node_fits_into_80_columns(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_typical_node_row_fits_80_columns(fofoca: Callable[..., Any], agent: Any) -> None:
     committed = {"cpu_milli": 12_500, "memory_bytes": 123_456_789_012}
-    room = {"cpu_milli": 64_000, "memory_bytes": 270_000_000_000}
+    allocatable = {"cpu_milli": 64_000, "memory_bytes": 270_000_000_000}
     used = {"cpu_milli": 12_345, "memory_bytes": 99_456_789_012}
-    node = {**NODE, "allocatable": room, "committed": committed, "used": used, "accepting": True, "labels": {}}
+    node = {**NODE, "allocatable": allocatable, "committed": committed, "used": used, "accepting": True, "labels": {}}
     agent.prepare("GET", "/v1/nodes", [node, {**node, "name": "n12", "containers": 1234, "leader": False}])
     lines = fofoca("nodes").out.splitlines()
     assert max(map(len, lines)) <= 80, lines
 
 
-def test_what_nodes_can_do_is_told_apart_from_what_their_operator_gave(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_feature_labels_are_shown_only_with_labels_option(fofoca: Callable[..., Any], agent: Any) -> None:
     labels = {"disk": "ssd", "limits": "rlimits,swap", "max.mtu": "1500", "network": "ipv6", "kernel": "6.1"}
     agent.prepare("GET", "/v1/nodes", [{**NODE, "labels": labels}, {**NODE, "name": "n2", "labels": labels}])
     (_, row, _) = fofoca("nodes").out.splitlines()
@@ -63,7 +63,7 @@ def test_what_nodes_can_do_is_told_apart_from_what_their_operator_gave(fofoca: C
     assert rows == [[label, value, "n1,n2"] for label, value in sorted(labels.items())]
 
 
-def test_nodes_tell_their_version_if_their_release_does(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_nodes_shows_version_if_reported(fofoca: Callable[..., Any], agent: Any) -> None:
     newer = {**NODE, "name": "n2", "leader": False, "labels": {"fofoca": "0.1.0+965.gc555c3f4"}}
     agent.prepare("GET", "/v1/nodes", [NODE, newer])
     _, older_row, row = fofoca("nodes").out.splitlines()
@@ -71,25 +71,25 @@ def test_nodes_tell_their_version_if_their_release_does(fofoca: Callable[..., An
     assert row.endswith("cordoned, 0.1.0+965")
 
 
-def test_what_nodes_have_promised_is_told_of_each_and_of_all_that_live(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_overcommit_is_shown_per_node_and_in_total_for_live_nodes(fofoca: Callable[..., Any], agent: Any) -> None:
     learns = {"permitted": {"cpu": 3.0, "memory": 1.0}, "learns": ["cpu"], "sure": 1.0}
-    knows = {**NODE, **learns, "peak": {"cpu_milli": 500, "memory_bytes": 1 << 30}, "pressure": {"cpu": 0.2}}
-    lost = {**knows, "name": "n3", "state": "failed"}
-    agent.prepare("GET", "/v1/nodes", [knows, {**knows, "name": "n2", "pressure": {"cpu": 0.4}, "sure": 0.5}, lost])
+    trained = {**NODE, **learns, "peak": {"cpu_milli": 500, "memory_bytes": 1 << 30}, "pressure": {"cpu": 0.2}}
+    lost = {**trained, "name": "n3", "state": "failed"}
+    agent.prepare("GET", "/v1/nodes", [trained, {**trained, "name": "n2", "pressure": {"cpu": 0.4}, "sure": 0.5}, lost])
     rows = [line.split() for line in fofoca("nodes", "--overcommit").out.splitlines()[1:]]
     assert rows[0] == ["n1", "cpu", "4", "12", "learnt", "1", "33m", "500m", "100%", "20%"]
     assert rows[-2] == ["(all)", "cpu", "8", "24", "learnt", "2", "66m", "1", "50%", "40%"]
     assert rows[-1] == ["(all)", "memory", "8G", "8G", "x1", "2G", "128M", "2G", "50%", "0%"]
 
 
-def test_members_show_who_is_where_and_since_when(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_members_shows_address_state_and_age(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/members", [MEMBER, {**MEMBER, "name": "n1"}])
     lines = fofoca("members").out.splitlines()
     assert [line.split()[0] for line in lines] == ["NODE", "n1", "n2"]
     assert lines[2].split() == ["n2", "10.0.0.2:7946", "suspect", "2m", "4", "9"]
 
 
-def test_a_directory_is_imported_as_a_tar(fofoca: Callable[..., Any], agent: Any, tmp_path: Any) -> None:
+def test_directory_is_imported_as_tar(fofoca: Callable[..., Any], agent: Any, tmp_path: Any) -> None:
     (tmp_path / "bin").mkdir()
     stored = {"name": "x", "tag": "1", "digest": "sha256:b", "size_bytes": 10}
     agent.prepare("PUT", "/v1/images/x:1", stored)
@@ -98,7 +98,7 @@ def test_a_directory_is_imported_as_a_tar(fofoca: Callable[..., Any], agent: Any
     assert agent.asked[0][2][257:262] == b"ustar"
 
 
-def test_an_export_appears_whole_or_not_at_all(fofoca: Callable[..., Any], agent: Any, tmp_path: Any) -> None:
+def test_failed_export_leaves_no_file(fofoca: Callable[..., Any], agent: Any, tmp_path: Any) -> None:
     out = tmp_path / "x.tar"
     assert fofoca("image", "export", "x", "-o", str(out)).code == 2
     assert list(tmp_path.iterdir()) == []

@@ -28,7 +28,7 @@ def completed(*words):
         ("/v1/keys", {"nodes": [{"ids": ["ab", "cd"]}, {"ids": ["cd", "ce"]}]}, ("keys", "use", "c"), ["cd", "ce"]),
     ],
 )  # fmt: skip
-def test_shells_complete_what_the_cluster_has(agent, path, answer, words, completions):
+def test_completion_offers_cluster_objects(agent, path, answer, words, completions):
     agent.prepare("GET", path, answer)
     assert completed(*words) == completions
 
@@ -46,7 +46,7 @@ def test_shells_complete_what_the_cluster_has(agent, path, answer, words, comple
         ("fish", "submit --image=bu", "--image=bu", "plain,--image=busybox:latest"),
     ],
 )
-def test_an_options_value_is_completed_behind_its_sign_too(agent, monkeypatch, shell, words, at, answer):
+def test_option_value_is_completed_after_equals_sign(agent, monkeypatch, shell, words, at, answer):
     agent.prepare("GET", "/v1/images", [{"name": "busybox", "tag": "latest"}])
     monkeypatch.setenv("COMP_WORDS", "\n".join(["fofoca", *words.split()]))
     monkeypatch.setenv("COMP_CWORD", str(at))
@@ -54,11 +54,11 @@ def test_an_options_value_is_completed_behind_its_sign_too(agent, monkeypatch, s
     assert get_completion_class(shell)(program, {}, "fofoca", "_FOFOCA_COMPLETE").complete() == answer
 
 
-def test_without_an_agent_shells_complete_nothing_and_say_nothing(monkeypatch, capsys):
-    def nobody(_node_api=None):
+def test_completion_without_agent_is_empty_and_silent(monkeypatch, capsys):
+    def no_agent(_node_api=None):
         raise AgentUnreachable("http://127.0.0.1:8642", "refused")
 
-    monkeypatch.setattr(connect, "agents", nobody)
+    monkeypatch.setattr(connect, "agents", no_agent)
     assert completed("cancel", "1") == []
     assert capsys.readouterr() == ("", "")
 
@@ -71,7 +71,7 @@ def test_without_an_agent_shells_complete_nothing_and_say_nothing(monkeypatch, c
         (["submit", "--netwrk", "host", "true"], "'--network'? See `fofoca submit --help`"),
     ],
 )
-def test_a_misspelt_command_or_option_is_answered_by_the_nearest_one(fofoca, words, meant):
+def test_misspelt_command_or_option_suggests_nearest(fofoca, words, meant):
     answer = fofoca(*words)
     assert (answer.code, answer.out) == (2, "")
     assert answer.err.endswith(f"; did you mean {meant}\n")
@@ -110,6 +110,6 @@ def commands(group, *path):
             yield ".".join((*path, name)), command
 
 
-def test_what_prints_a_result_prints_it_as_json_too():
+def test_every_command_with_results_has_json_option():
     without = {name for name, each in commands(program) if not any("--json" in option.opts for option in each.params)}
     assert without == set(WITHOUT_JSON.split())

@@ -68,11 +68,11 @@ configs:
 
 
 LITTLE_CPU: dict[str, Any] = {"cpu_milli": 100, "limits": {"cpu_weight": 100}}
-USUAL = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
+DEFAULT_RESOURCES = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
 """What services have that say nothing of CPU, or of memory either."""
 
 
-def of_project(name: str) -> dict[str, Any]:
+def project_fields(name: str) -> dict[str, Any]:
     return {"placement": {"labels": [completion.LABEL, f"compose={name}"]}}
 
 
@@ -91,7 +91,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_an_environment_file_is_read_as_compose_reads_it(folder: Path, encoding: str, end: str) -> None:
+def test_env_file_is_parsed_like_compose(folder: Path, encoding: str, end: str) -> None:
     file = folder / "shop.env"
     file.write_bytes(ENVIRONMENT.replace("\n", end).encode(encoding))
     assert variables([str(file)], ["PLAIN=last", "OWN"]) == {
@@ -102,23 +102,25 @@ def test_an_environment_file_is_read_as_compose_reads_it(folder: Path, encoding:
 
 
 @pytest.mark.parametrize("line", ['A="x" y', "A='x", "two words", "=x"])
-def test_a_line_that_is_no_variable_is_named(fofoca: Callable[..., Any], agent: Any, folder: Path, line: str) -> None:
+def test_invalid_env_file_line_is_reported_with_number(
+    fofoca: Callable[..., Any], agent: Any, folder: Path, line: str
+) -> None:
     (folder / "bad.env").write_text(f"A=1\n\n{line}\n")
-    answer = fofoca("submit", "--image", "x", "--env-file", str(folder / "bad.env"), "--", "true")
-    assert (answer.code, "bad.env: line 3 " in answer.err, agent.asked) == (2, True, [])
+    result = fofoca("submit", "--image", "x", "--env-file", str(folder / "bad.env"), "--", "true")
+    assert (result.code, "bad.env: line 3 " in result.err, agent.asked) == (2, True, [])
 
 
-def test_a_variable_that_is_not_set_here_is_left_out_with_a_word(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unset_variable_is_skipped_with_warning(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOWHERE", raising=False)
     assert variables([], ["NOWHERE", "A=1"]) == {"A": "1"}
     assert "NOWHERE" in capsys.readouterr().err
 
 
-def test_a_compose_files_service_is_deployed_as_it_says(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     agent.prepare("PUT", "/v1/services/web-shop", service())
-    answer = fofoca("service", "deploy", "web-shop", "-f", str(folder / "compose.yaml"))
-    assert answer.code == 0, answer.err
-    assert "/cache" in answer.err
+    result = fofoca("service", "deploy", "web-shop", "-f", str(folder / "compose.yaml"))
+    assert result.code == 0, result.err
+    assert "/cache" in result.err
     body = agent.asked[0][2]
     assert (body["image"], body["arguments"], body["replicas"]) == ("shop:1.5", ["--port", "80"], 3)
     assert "argv" not in body
@@ -170,31 +172,29 @@ def test_a_compose_files_service_is_deployed_as_it_says(fofoca: Callable[..., An
         ("services:\n\tweb: {}\n", "compose.yaml: line 2: "),
     ],
 )
-def test_what_a_compose_file_can_not_have_here_is_named(
+def test_unsupported_compose_content_is_named(
     fofoca: Callable[..., Any], agent: Any, folder: Path, text: str, said: str
 ) -> None:
     (folder / "compose.yaml").write_text(text)
-    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
-    assert (answer.code, agent.asked) == (2, [])
-    assert said in answer.err
+    result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
+    assert (result.code, agent.asked) == (2, [])
+    assert said in result.err
 
 
-def test_what_compose_builds_runs_the_image_of_that_name(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+def test_compose_build_service_uses_image_of_that_name(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     (folder / "compose.yaml").write_text("name: shop\nservices: {web: {build: .}}")
     agent.prepare("PUT", "/v1/services/web", service())
-    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
+    result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
     assert agent.asked[0][2]["image"] == "shop-web"
-    assert "docker save shop-web | fofoca image import shop-web -" in answer.err
+    assert "docker save shop-web | fofoca image import shop-web -" in result.err
 
 
-def test_a_service_is_called_as_containers_can_ask_for_it(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+def test_service_name_is_normalized_for_dns(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     agent.prepare("PUT", "/v1/services/web-shop", service())
     assert fofoca("service", "deploy", "web_shop", "-f", str(folder / "compose.yaml")).code == 0
 
 
-def test_all_services_of_a_compose_file_start_in_the_order_they_need(
-    fofoca: Callable[..., Any], agent: Any, folder: Path
-) -> None:
+def test_compose_services_deploy_in_dependency_order(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     for name in ("web", "db"):
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
     text = (
@@ -202,25 +202,30 @@ def test_all_services_of_a_compose_file_start_in_the_order_they_need(
         "  db: {image: pg}\n"
     )
     (folder / "compose.yaml").write_text(text)
-    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"), "--env", "V=1")
-    assert (answer.code, [line.partition(":")[0] for line in answer.out.splitlines()]) == (0, ["db", "web"])
+    result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"), "--env", "V=1")
+    assert (result.code, [line.partition(":")[0] for line in result.out.splitlines()]) == (0, ["db", "web"])
     assert [body for _, _, body in agent.asked] == [
-        {"image": "pg", **USUAL, "env": {"V": "1"}, "name": "db", "stop_grace_s": 10.0, **of_project(folder.name)},
+        {
+            "image": "pg",
+            **DEFAULT_RESOURCES,
+            "env": {"V": "1"},
+            "name": "db",
+            "stop_grace_s": 10.0,
+            **project_fields(folder.name),
+        },
         {
             "image": "shop",
-            **USUAL,
+            **DEFAULT_RESOURCES,
             "arguments": ["serve"],
             "env": {"V": "1"},
             "name": "web",
             "stop_grace_s": 10.0,
-            **of_project(folder.name),
+            **project_fields(folder.name),
         },
     ]
 
 
-def test_memory_that_is_only_limited_can_be_changed_as_one(
-    fofoca: Callable[..., Any], agent: Any, folder: Path
-) -> None:
+def test_memory_limit_without_reservation_becomes_request(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     agent.prepare("PUT", PATH, service())
     (folder / "compose.yaml").write_text("services: {web: {image: x, mem_limit: 32m}}")
     assert fofoca("service", "deploy", "-f", str(folder / "compose.yaml")).code == 0
@@ -230,11 +235,11 @@ def test_memory_that_is_only_limited_can_be_changed_as_one(
         "memory_bytes": 32 << 20,
         "name": "web",
         "stop_grace_s": 10.0,
-        **of_project(folder.name),
+        **project_fields(folder.name),
     }
 
 
-def test_a_toml_file_has_its_values_as_they_are_written(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+def test_toml_values_are_converted_to_strings_for_env(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
     agent.prepare("PUT", PATH, service())
     (folder / "web.toml").write_text('image = "x"\nhealth_http = "80/"\nenv = { DEBUG = true, N = 1.50 }\n')
     assert fofoca("service", "deploy", "web", f"-f{folder / 'web.toml'}").code == 0
@@ -251,23 +256,23 @@ def test_a_toml_file_has_its_values_as_they_are_written(fofoca: Callable[..., An
         (["run", "--rm", "x"], "how it is anyway"),
     ],
 )
-def test_an_option_of_another_tool_is_answered_by_ours(fofoca: Callable[..., Any], words: list[str], ours: str) -> None:
-    answer = fofoca(*words)
-    assert (answer.code, ours in answer.err) == (2, True)
+def test_other_tools_option_gets_hint_to_equivalent(fofoca: Callable[..., Any], words: list[str], ours: str) -> None:
+    result = fofoca(*words)
+    assert (result.code, ours in result.err) == (2, True)
 
 
-def test_dockers_e_for_a_variable_is_not_taken_for_a_file_of_errors(fofoca: Callable[..., Any], agent: Any) -> None:
-    answer = fofoca("submit", "-e", "A=1", "--image", "x", "--", "true")
-    assert (answer.code, "--env A=1" in answer.err, agent.asked) == (2, True, [])
+def test_docker_style_e_option_is_not_taken_as_stderr_file(fofoca: Callable[..., Any], agent: Any) -> None:
+    result = fofoca("submit", "-e", "A=1", "--image", "x", "--", "true")
+    assert (result.code, "--env A=1" in result.err, agent.asked) == (2, True, [])
 
 
-def test_arguments_go_to_the_images_own_entrypoint(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_args_are_passed_to_image_entrypoint(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
     assert fofoca("submit", "--image", "postgres", "--args", "--", "-c", "fsync=off").out == "1001\n"
     assert agent.asked[0][2] == {"image": "postgres", "arguments": ["-c", "fsync=off"]}
 
 
-def test_a_service_is_entered_by_its_name(
+def test_service_name_resolves_to_ready_instance(
     fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from node.cli.arguments import find_task
@@ -290,7 +295,7 @@ def test_a_service_is_entered_by_its_name(
         ("name: own", {"COMPOSE_PROJECT_NAME": "told"}, ["--project", "said"], "said"),
     ],
 )
-def test_a_project_is_called_as_compose_calls_it(
+def test_project_name_matches_compose(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
     own: str, variables: dict[str, str], words: list[str], project: str,
 ) -> None:  # fmt: skip
@@ -304,22 +309,22 @@ def test_a_project_is_called_as_compose_calls_it(
     agent.prepare("PUT", PATH, service())
     assert fofoca("service", "deploy", "-f", str(file), *words).code == 0
     body = agent.asked[0][2]
-    assert (body["image"], body["placement"]) == (f"shop:{project}", of_project(project)["placement"])
+    assert (body["image"], body["placement"]) == (f"shop:{project}", project_fields(project)["placement"])
 
 
 @pytest.mark.parametrize("name", ["Flag_x", "From.shell", "_ab"])
-def test_a_project_that_compose_refuses_is_refused(
+def test_project_name_invalid_in_compose_is_rejected(
     fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    answer = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"), "--project", name)
+    result = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"), "--project", name)
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", name)
     again = fofoca("service", "deploy", "web_shop", "-f", str(folder / "compose.yaml"))
-    assert (answer.code, again.code, agent.asked) == (2, 2, [])
-    assert f"project: '{name}' is not valid" in answer.err
+    assert (result.code, again.code, agent.asked) == (2, 2, [])
+    assert f"project: '{name}' is not valid" in result.err
     assert f"project: '{name}' is not valid" in again.err
 
 
-def test_files_of_variables_may_name_others_as_compose_has_it(
+def test_env_files_interpolate_variables_like_compose(
     fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What `docker-compose config` of Compose 5 makes of the same files."""
@@ -341,7 +346,7 @@ def test_files_of_variables_may_name_others_as_compose_has_it(
 
 
 @pytest.mark.parametrize(("asked", "names"), [("", ["db"]), ("debug", ["db", "shell"]), ("*", ["db", "shell", "test"])])
-def test_services_of_profiles_are_started_where_somebody_asks_for_them(
+def test_profile_services_deploy_only_when_profile_is_active(
     fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, asked: str, names: list[str]
 ) -> None:
     monkeypatch.setenv("COMPOSE_PROFILES", asked)
@@ -350,10 +355,10 @@ def test_services_of_profiles_are_started_where_somebody_asks_for_them(
     )
     for name in ("db", "shell", "test"):
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
-    answer = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"))
-    assert answer.code == 0
+    result = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"))
+    assert result.code == 0
     assert sorted(each[1].rpartition("/")[2] for each in agent.asked) == names
-    assert ("COMPOSE_PROFILES" in answer.err) == (len(names) < 3)
+    assert ("COMPOSE_PROFILES" in result.err) == (len(names) < 3)
 
 
 AS_COMPOSE = """
@@ -377,7 +382,7 @@ services:
 """
 
 
-def test_a_compose_file_means_what_it_does_to_compose(
+def test_compose_edge_cases_match_compose(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What `docker-compose config` of Compose 5 says of the same file: unlimited is -1 there."""
@@ -387,9 +392,9 @@ def test_a_compose_file_means_what_it_does_to_compose(
     (tmp_path / "compose.yaml").write_text(AS_COMPOSE)
     for name in ("web", "db"):
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
-    answer = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
-    assert answer.code == 0, answer.err
-    assert answer.err.count("the variable UNSET is not set") == 1
+    result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
+    assert result.code == 0, result.err
+    assert result.err.count("the variable UNSET is not set") == 1
     db, web = (body for _, _, body in agent.asked)
     assert web["env"] == {"FROM_ENV": "hello", "X": "deep", "Y": "", "Z": "", "P": "$HOME"}
     assert (web["argv"], web["security"], web["files"]) == (["sh"], {"user": "1000:1000"}, {"read_only_root": True})
@@ -426,15 +431,13 @@ services:
 """
 
 
-def test_a_service_has_what_it_extends_as_compose_puts_it_together(
-    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
-) -> None:
+def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     """What `docker-compose config` of Compose 5 says of the same file."""
     (tmp_path / "compose.yaml").write_text(EXTENDING)
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
-    answer = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
-    assert "by the clock" not in answer.err
-    assert (answer.code, "left out of a: the domain of hostname, dns" in answer.err) == (0, True), answer.err
+    result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
+    assert "by the clock" not in result.err
+    assert (result.code, "left out of a: the domain of hostname, dns" in result.err) == (0, True), result.err
     body = agent.asked[0][2]
     assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
     assert body["security"] == {"user": "1"}
@@ -444,12 +447,10 @@ def test_a_service_has_what_it_extends_as_compose_puts_it_together(
     assert "in a circle" in fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml")).err
 
 
-def test_labels_that_say_when_a_service_runs_are_told_what_does_that_here(
-    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
-) -> None:
+def test_schedule_labels_get_hint_to_submit_every(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
         "services: {a: {image: x, labels: {ofelia.job-exec.dump.schedule: '@daily'}}}\n"
     )
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
-    answer = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
-    assert "left out of a: labels; `fofoca submit --every` runs jobs by the clock" in answer.err
+    result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
+    assert "left out of a: labels; `fofoca submit --every` runs jobs by the clock" in result.err

@@ -11,7 +11,7 @@ import pytest
 
 from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of_request, write_part
 from tests.node.cli.test_service_commands import service
-from tests.references import kept, read_parts, rows_of
+from tests.references import read_parts, read_reference, rows_of
 
 DOCS = Path(__file__).parents[3] / "docs" / "services.md"
 DIFFERS = {
@@ -25,11 +25,11 @@ DIFFERS = {
     "hooks": "`post_start`, `pre_stop`",
 }
 """Files that mean something else here, and the row of the manual that says why."""
-PARTS, ANSWERS = read_parts(FILES), kept(UNDERSTOOD)
+PARTS, REFERENCE = read_parts(FILES), read_reference(UNDERSTOOD)
 
 
 @pytest.mark.parametrize("title", PARTS)
-def test_a_compose_file_means_the_same(
+def test_compose_file_matches_docker_compose(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
     monkeypatch.delenv("COMPOSE_PROFILES", raising=False)
@@ -40,22 +40,24 @@ def test_a_compose_file_means_the_same(
     agent.prepare("GET", "/v1/volumes", [])
     agent.prepare("GET", "/v1/nodes", [{"labels": {"volumes": "data,shared"}}])
     monkeypatch.chdir(tmp_path)
-    answer = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
+    result = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
     posted = {body["name"]: of_request(body) for method, _, body in agent.asked if method == "PUT"}
-    said = ANSWERS[title]
-    before = {name: each.get("after", ()) for name, each in said.items()} if said != REFUSED else {}
-    said = {name: {key: each[key] for key in each if key != "after"} for name, each in said.items()} if before else said
+    expected = REFERENCE[title]
+    before = {name: each.get("after", ()) for name, each in expected.items()} if expected != REFUSED else {}
+    expected = (
+        {name: {key: each[key] for key in each if key != "after"} for name, each in expected.items()}
+        if before
+        else expected
+    )
     if title == "a volume with a name of its own":  # the recorded answer has the volume's key, not its name
-        said["web"]["volumes"] = ["shared:/data"]
-    is_same = (REFUSED if answer.code else posted) == said
-    assert is_same == (title not in DIFFERS), (answer.err, posted, said)
+        expected["web"]["volumes"] = ["shared:/data"]
+    is_same = (REFUSED if result.code else posted) == expected
+    assert is_same == (title not in DIFFERS), (result.err, posted, expected)
     started = [*posted] if is_same else []
     assert [name for name in started if any(one not in started[: started.index(name)] for one in before[name])] == []
 
 
-def test_systemds_stop_signal_says_that_a_service_is_systemd(
-    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
-) -> None:
+def test_systemd_stop_signal_marks_service_as_systemd(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     write_part("services: {web: {image: x, stop_signal: SIGRTMIN+3}}", tmp_path)
     agent.prepare("PUT", "/v1/services/web", {**service(), "name": "web"})
     assert fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml")).code == 0
@@ -63,5 +65,5 @@ def test_systemds_stop_signal_says_that_a_service_is_systemd(
     assert body["life"] == {"systemd": True}
 
 
-def test_the_manual_tells_of_every_difference() -> None:
+def test_manual_documents_every_difference() -> None:
     assert set(DIFFERS.values()) <= rows_of(DOCS)

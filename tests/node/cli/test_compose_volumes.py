@@ -126,7 +126,7 @@ def test_a_folder_is_refreshed_only_if_no_service_writes_to_its_volume(tmp_path:
     def copies(other: str) -> dict[str, str]:
         file = tmp_path / "compose.yaml"
         file.write_text(f"services: {{a: {{image: x, volumes: ['./d:/d:ro']}}, b: {{image: x, volumes: [{other}]}}}}")
-        options = read_compose([str(file)], "a", copies_folders=True).options
+        options = read_compose([str(file)], "a", copy_directories=True).options
         return {key: options[key][0].partition("=")[0] for key in options if key.endswith("folder")}
 
     assert copies("'./d/:/d'") == {"folder": "d"}

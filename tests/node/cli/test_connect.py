@@ -45,50 +45,50 @@ def token_of(agents: Agents) -> str | None:
     return agents._token
 
 
-def test_an_option_wins_over_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_option_overrides_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FOFOCA_API", "http://b:1")
-    assert agents_at("http://a:2").places[0].host == "a"
-    assert connect.agents().places[0].host == "b"
+    assert agents_at("http://a:2").addresses[0].host == "a"
+    assert connect.agents().addresses[0].host == "b"
 
 
 @pytest.mark.usefixtures("lab")
-def test_a_lab_is_found_without_options() -> None:
+def test_lab_is_found_without_options() -> None:
     agents = connect.agents()
-    assert [place.socket_path for place in agents.places] == ["/run/n2.sock"]
+    assert [place.socket_path for place in agents.addresses] == ["/run/n2.sock"]
     assert token_of(agents) == "lab-token"
 
 
 @pytest.mark.usefixtures("lab")
-def test_a_labs_address_is_reached_through_its_socket_from_outside_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_address_maps_to_socket_only_outside_lab(monkeypatch: pytest.MonkeyPatch) -> None:
     agents = agents_at("http://10.78.0.2:8642/")
-    assert agents.places[0].socket_path == "/run/n2.sock"
+    assert agents.addresses[0].socket_path == "/run/n2.sock"
     assert token_of(agents) == "lab-token"
-    assert agents_at("http://127.78.0.2:8642").places[0].socket_path == "/run/n2.sock"
+    assert agents_at("http://127.78.0.2:8642").addresses[0].socket_path == "/run/n2.sock"
     monkeypatch.setenv(connect.IN_LAB, "n1")
-    assert agents_at("http://10.78.0.2:8642").places[0].host == "10.78.0.2"
-    assert agents_at("http://127.78.0.2:8642").places[0].host == "10.78.0.2", "there is no other way from inside"
+    assert agents_at("http://10.78.0.2:8642").addresses[0].host == "10.78.0.2"
+    assert agents_at("http://127.78.0.2:8642").addresses[0].host == "10.78.0.2", "there is no other way from inside"
 
 
 @pytest.mark.usefixtures("lab")
-def test_a_token_of_ones_own_is_shown_to_a_lab_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_token_overrides_lab_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FOFOCA_TOKEN", "mine")
     assert token_of(connect.agents()) == "mine"
     assert token_of(agents_at(NODE.api_url)) == "mine"
 
 
 @pytest.mark.usefixtures("lab")
-def test_the_labs_token_is_never_sent_elsewhere() -> None:
+def test_lab_token_is_never_sent_to_other_hosts() -> None:
     assert token_of(agents_at("http://evil.example:8642")) is None
 
 
-def test_the_configuration_file_is_the_last_resort_but_one(tmp_path: Path) -> None:
-    assert [place.label for place in connect.agents().places] == [
+def test_config_file_overrides_only_local_defaults(tmp_path: Path) -> None:
+    assert [place.label for place in connect.agents().addresses] == [
         connect.LOCAL_SOCKET, connect.USERS_SOCKET, connect.LOCAL_URL,
     ]  # fmt: skip
     (tmp_path / "fofoca").mkdir()
     file = tmp_path / "fofoca" / "config.toml"
     file.write_text('api = "http://c:3"\ntoken = "t"\n')
-    assert (connect.agents().places[0].host, token_of(connect.agents())) == ("c", "t")
+    assert (connect.agents().addresses[0].host, token_of(connect.agents())) == ("c", "t")
     file.write_text('apu = "http://c:3"\n')
     with pytest.raises(CommandError, match="apu"):
         connect.agents()
@@ -97,7 +97,7 @@ def test_the_configuration_file_is_the_last_resort_but_one(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "text", ["", "http://", "http://h:99999", "ftp://h", "https://h/x", "unix://run/x", "http://h/x"]
 )
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     from node.base.client.api_client import parse_address
 
     with pytest.raises(InvalidValue):
@@ -115,19 +115,19 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         ("/run/fofoca/api.sock", ("", 0, "/run/fofoca/api.sock")),
     ],
 )
-def test_a_part_of_an_address_will_do(text: str, place: tuple[str, int, str]) -> None:
+def test_partial_address_is_completed_with_defaults(text: str, place: tuple[str, int, str]) -> None:
     from node.base.client.api_client import parse_address
 
     address = parse_address(text)
     assert (address.host, address.port, address.socket_path) == place
 
 
-def test_a_tokens_line_end_is_none_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trailing_newline_is_stripped_from_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FOFOCA_TOKEN", "mine\r\n")
     assert token_of(agents_at("http://a:2")) == "mine"
 
 
-def test_whom_to_trust_is_said_by_the_variable_or_the_file_and_for_https_alone(
+def test_ca_file_comes_from_environment_or_config_and_applies_only_to_https(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def trusted(url: str) -> object:
@@ -141,7 +141,7 @@ def test_whom_to_trust_is_said_by_the_variable_or_the_file_and_for_https_alone(
     assert trusted("https://h:1") == "/other.pem"
 
 
-def test_a_lab_without_a_running_node_is_named(lab: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_without_running_node_is_reported(lab: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "is_on", lambda node: False)
     with pytest.raises(CommandError, match="every node of the lab is off; `fofoca lab start NODE`"):
         connect.agents()

@@ -12,7 +12,7 @@ from node.base.notation.job_syntax import parse_dependencies
 from node.cli.commands import control
 
 
-def test_several_jobs_are_steered_and_what_is_not_possible_is_told(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_hold_continues_after_refusal_and_reports_it(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs/1/hold", {"id": 1, "state": "pending"})
     agent.prepare("POST", "/v1/jobs/2/hold", ApiProblem(409, {"detail": "job 2 has ended"}))
     agent.prepare("POST", "/v1/jobs/3/hold", {"id": 3, "state": "pending"})
@@ -22,9 +22,7 @@ def test_several_jobs_are_steered_and_what_is_not_possible_is_told(fofoca: Calla
 
 
 @pytest.mark.parametrize("command", ["hold", "cancel", "cordon", "service rm"])
-def test_of_several_things_all_are_asked_for_though_one_is_unknown(
-    fofoca: Callable[..., Any], agent: Any, command: str
-) -> None:
+def test_unknown_target_does_not_stop_remaining_targets(fofoca: Callable[..., Any], agent: Any, command: str) -> None:
     verb, path = {
         "hold": ("POST", "/v1/jobs/{}/hold"),
         "cancel": ("DELETE", "/v1/jobs/{}"),
@@ -38,10 +36,12 @@ def test_of_several_things_all_are_asked_for_though_one_is_unknown(
     result = fofoca(*command.split(), *names)
     assert (result.code, result.err.count("\n")) == (2, 1)
     assert path.format(names[1]) in result.err
-    assert [asked for how, asked, _ in agent.asked if how == verb] == [path.format(name) for name in names]
+    assert [requested_path for method, requested_path, _ in agent.asked if method == verb] == [
+        path.format(name) for name in names
+    ]
 
 
-def test_release_says_of_a_job_that_is_not_held_what_it_waits_for(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_release_of_unheld_job_explains_why_it_is_pending(fofoca: Callable[..., Any], agent: Any) -> None:
     waits = {"waits_for": "begin", "untried": {"waiting": "0"}, "listed": []}
     part = {"waits_for": "resources", "untried": {"waiting": "0", "held": "1-9"}, "listed": []}
     agent.prepare("GET", "/v1/jobs", [waits], [{**waits, "waits_for": "hold"}], [part])
@@ -51,28 +51,28 @@ def test_release_says_of_a_job_that_is_not_held_what_it_waits_for(fofoca: Callab
     for job in (1, 2, 3):
         agent.prepare("POST", f"/v1/jobs/{job}/release", {"id": job, "state": "pending"})
     result = fofoca("release", "1", "2", "3")
-    said = "fofoca: job 1 is not held; 1 task waiting: not to begin before noon\n"
-    assert (result.code, result.out, result.err) == (0, "", said)
+    expected = "fofoca: job 1 is not held; 1 task waiting: not to begin before noon\n"
+    assert (result.code, result.out, result.err) == (0, "", expected)
 
 
-def test_waiting_for_a_drain_tells_what_stays(
+def test_drain_wait_reports_tasks_that_cannot_leave(
     fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "LOOK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(control, "POLL_INTERVAL_S", 0.0)
     stays = {"name": "n2", "state": "alive", "containers": 1, "trouble": "1 task can't leave: its home is away: n1"}
     agent.prepare("POST", "/v1/nodes/n2/drain", {"warnings": ["no other node has room now for ana's web"]})
     agent.prepare("GET", "/v1/nodes", [stays], [stays], [{**stays, "containers": 0}])
     result = fofoca("drain", "n2", "--wait")
-    told = ("no other node has room now for ana's web", "1 task can't leave: its home is away: n1")
-    assert (result.code, result.err) == (0, "".join(f"fofoca: n2: {each}\n" for each in told))
+    messages = ("no other node has room now for ana's web", "1 task can't leave: its home is away: n1")
+    assert (result.code, result.err) == (0, "".join(f"fofoca: n2: {each}\n" for each in messages))
 
 
-def test_a_drain_tells_its_deadline_in_seconds(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_drain_sends_deadline_in_seconds(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/nodes/n2/drain?deadline_s=1800.0", {})
     assert fofoca("drain", "n2", "--deadline", "30m").code == 0
 
 
-def test_submit_sends_what_the_job_waits_for(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_submit_sends_dependencies_and_hold(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
     fofoca("submit", "--dependency", "afterok:7:8,after:9+5m", "--hold", "--kill-on-invalid-dep", "--", "x")
     assert agent.asked[0][2]["queueing"] == {
@@ -86,7 +86,7 @@ def test_submit_sends_what_the_job_waits_for(fofoca: Callable[..., Any], agent: 
     }
 
 
-def test_a_question_mark_makes_alternatives() -> None:
+def test_question_mark_separates_alternative_dependencies() -> None:
     assert parse_dependencies("afterok:1?afterany:2") == {
         "after": [{"kind": "afterok", "job": 1}, {"kind": "afterany", "job": 2}],
         "after_any": True,
@@ -94,21 +94,21 @@ def test_a_question_mark_makes_alternatives() -> None:
 
 
 @pytest.mark.parametrize("text", ["afterok", "afterok:", "later:1", "afterok:x", "afterok:1,after:2?afterany:3", ":1"])
-def test_what_is_no_dependency_is_named(text: str) -> None:
+def test_invalid_dependency_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue) as refusal:
         parse_dependencies(text)
     assert refusal.value.field == "dependency"
 
 
 @pytest.mark.parametrize("command", ["wait", "job", "hold", "cancel", "explain"])
-def test_what_is_no_jobs_id_is_said_so(fofoca: Callable[..., Any], command: str) -> None:
+def test_invalid_job_id_is_rejected(fofoca: Callable[..., Any], command: str) -> None:
     for text in ("abc", "0", "1.x", "9" * 40):
         result = fofoca(command, text)
         assert result.code == 2
         assert f"{text!r} is not a job's id, a whole number such as 12001" in result.err
 
 
-def test_an_unknown_id_is_found_out_before_any_is_waited_for(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_wait_checks_all_ids_before_waiting(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1001", {"id": 1001, "state": "running", "tasks": []})
     agent.prepare("GET", "/v1/jobs/99999", ApiProblem(404, {"detail": "no job 99999"}))
     result = fofoca("wait", "1001", "99999")
@@ -116,7 +116,7 @@ def test_an_unknown_id_is_found_out_before_any_is_waited_for(fofoca: Callable[..
     assert len(agent.asked) == 2
 
 
-def test_what_a_node_finds_wrong_is_told_of_the_option(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_server_validation_error_names_cli_option(fofoca: Callable[..., Any], agent: Any) -> None:
     for field, option in (
         ("memory_bytes", "--memory"),
         ("time_limit_s", "--time"),
@@ -133,7 +133,7 @@ def test_what_a_node_finds_wrong_is_told_of_the_option(fofoca: Callable[..., Any
         assert fofoca("submit", "--", "x").err == f"fofoca: {option}: 0 is not valid; ask for more\n"
 
 
-def test_an_empty_command_is_not_blamed_on_its_name(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_empty_command_gets_default_job_name(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--", "")
     assert agent.asked[-1][2] == {"name": "job", "argv": [""]}

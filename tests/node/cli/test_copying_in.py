@@ -21,28 +21,28 @@ class Session:
     """Takes what is sent as a task would; `whole`: its end was told."""
 
     def __init__(self) -> None:
-        self.got = b""
-        self.whole = False
-        self._over = threading.Event()
+        self.received = b""
+        self.complete = False
+        self._done = threading.Event()
 
     def feed(self, read: Callable[[int], bytes]) -> None:
         def run() -> None:
             try:
                 while piece := read(1000):
-                    self.got += piece
-                self.whole = True
+                    self.received += piece
+                self.complete = True
             except OSError:
                 pass
-            self._over.set()
+            self._done.set()
 
         threading.Thread(target=run, daemon=True).start()
 
     def close(self) -> None:
-        self._over.set()
+        self._done.set()
 
     def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
-        assert self._over.wait(10)
-        if not self.whole:
+        assert self._done.wait(10)
+        if not self.complete:
             raise AgentUnreachable("here", "the session is closed")
         yield b"", b"", 0
 
@@ -55,26 +55,24 @@ def source(tmp_path: Path) -> Path:
     return tmp_path / "source"
 
 
-def test_a_folder_arrives_whole(source: Path) -> None:
+def test_directory_is_copied_completely(source: Path) -> None:
     session = Session()
     cp.put(session, str(source))  # type: ignore[arg-type]
-    with tarfile.open(fileobj=BytesIO(session.got)) as tar:
+    with tarfile.open(fileobj=BytesIO(session.received)) as tar:
         assert sorted(tar.getnames()) == ["source", "source/a", "source/b", "source/c"]
 
 
-def test_a_file_that_can_not_be_read_is_named_and_the_rest_is_not_all(
-    source: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreadable_file_is_named_and_copy_is_aborted(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def unreadable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         if entry.name.endswith("/b"):
             raise PermissionError(13, "Permission denied", "source/b")
         return entry
 
-    monkeypatch.setattr(cp, "_anonymous", unreadable)
+    monkeypatch.setattr(cp, "_reset_owner", unreadable)
     session = Session()
     with pytest.raises(CommandError, match="Permission denied: 'source/b'; not all of it is copied"):
         cp.put(session, str(source))  # type: ignore[arg-type]
-    assert not session.whole
+    assert not session.complete
 
 
 def put(target: Path, monkeypatch: pytest.MonkeyPatch, entry: tarfile.TarInfo) -> None:
@@ -87,9 +85,7 @@ def put(target: Path, monkeypatch: pytest.MonkeyPatch, entry: tarfile.TarInfo) -
 
 
 @pytest.mark.usefixtures("filters")
-def test_a_stream_leaves_no_set_id_bit_and_nothing_beside_its_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_extraction_strips_set_id_bits_and_stays_inside_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     target = tmp_path / "target"
     target.mkdir()
     tool = tarfile.TarInfo("tool")

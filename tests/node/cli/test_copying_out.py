@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.commands.cp import Unpacking
+from node.cli.commands.cp import TarExtractor
 
 pytestmark = pytest.mark.usefixtures("filters")
 
@@ -21,20 +21,20 @@ def entry(name: str, kind: bytes = tarfile.REGTYPE, link: str = "", mode: int = 
     return made
 
 
-def unpack(target: Path, *entries: tarfile.TarInfo) -> Unpacking:
+def unpack(target: Path, *entries: tarfile.TarInfo) -> TarExtractor:
     stream = io.BytesIO()
     with tarfile.open(fileobj=stream, mode="w") as tar:
         for each in entries:
             tar.addfile(each, io.BytesIO(b"data"))
     reader, writer = os.pipe()
-    unpacking = Unpacking(reader, target)
+    unpacking = TarExtractor(reader, target)
     with os.fdopen(writer, "wb") as pipe:
         pipe.write(stream.getvalue())
     unpacking.join()
     return unpacking
 
 
-def test_files_and_links_come_out_under_the_new_name(tmp_path: Path) -> None:
+def test_files_and_links_are_extracted_under_new_name(tmp_path: Path) -> None:
     inside = (
         entry("old", tarfile.DIRTYPE, mode=0o755),
         entry("old/link", tarfile.SYMTYPE, "file"),
@@ -60,12 +60,12 @@ def test_files_and_links_come_out_under_the_new_name(tmp_path: Path) -> None:
     ],
     ids=["above", "around", "hard link", "pipe", "device"],
 )
-def test_nothing_leads_out_of_the_target(tmp_path: Path, hostile: tuple[tarfile.TarInfo, ...]) -> None:
+def test_escaping_paths_and_special_files_fail_extraction(tmp_path: Path, hostile: tuple[tarfile.TarInfo, ...]) -> None:
     target = tmp_path / "deep" / "target"
     target.mkdir(parents=True)
     (tmp_path / "out").write_bytes(b"untouched")
     assert unpack(target, *hostile).failed is not None
-    nothing_was_touched(tmp_path)
+    assert_outside_untouched(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_nothing_leads_out_of_the_target(tmp_path: Path, hostile: tuple[tarfile.
     ],
     ids=["through a link", "absolute link", "link in a link", "by a later link"],
 )
-def test_links_that_lead_out_are_left_out_and_all_else_comes(
+def test_escaping_symlinks_are_skipped_and_rest_is_extracted(
     tmp_path: Path, links: tuple[tarfile.TarInfo, ...]
 ) -> None:
     """Logs of an image may be a link to /dev/stdout; the folder is wanted all the same."""
@@ -87,12 +87,12 @@ def test_links_that_lead_out_are_left_out_and_all_else_comes(
     (tmp_path / "out").write_bytes(b"untouched")
     unpacked = unpack(target, *links, entry("top/file"))
     assert unpacked.failed is None
-    assert len(unpacked.left_out) == 1
+    assert len(unpacked.skipped_links) == 1
     assert (target / "top/file").read_bytes() == b"data"
-    nothing_was_touched(tmp_path)
+    assert_outside_untouched(tmp_path)
 
 
-def nothing_was_touched(tmp_path: Path) -> None:
+def assert_outside_untouched(tmp_path: Path) -> None:
     target = tmp_path / "deep" / "target"
     assert (tmp_path / "out").read_bytes() == b"untouched"
     assert [path.name for path in tmp_path.iterdir()] in (["deep", "out"], ["out", "deep"])
@@ -100,6 +100,6 @@ def nothing_was_touched(tmp_path: Path) -> None:
     assert all(Path(os.path.realpath(path)).is_relative_to(target) for path in links)
 
 
-def test_no_set_id_bit_comes_out(tmp_path: Path) -> None:
+def test_set_id_bits_are_stripped(tmp_path: Path) -> None:
     assert unpack(tmp_path, entry("tool", mode=0o6755)).failed is None
     assert (tmp_path / "tool").stat().st_mode & 0o7000 == 0

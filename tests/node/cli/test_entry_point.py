@@ -16,11 +16,11 @@ import pytest
 
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
 from node.base.version import version
-from node.cli.error_handling import say
+from node.cli.error_handling import report_error
 from node.cli.output import print_table
 from node.cli.program import COMMANDS, program
 from node.cli.progress import progress_line
-from node.cli.quick import quick_form
+from node.cli.quick import find_quick_command
 from node.lab import state
 
 
@@ -37,13 +37,13 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[tuple
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_table_says_what_the_command_says(name: str) -> None:
+def test_command_table_matches_command_names(name: str) -> None:
     module, _, _ = COMMANDS[name]
     command = getattr(importlib.import_module(f"node.cli.commands.{module}"), name)
     assert command.name == name
 
 
-def test_every_command_and_option_has_a_help() -> None:
+def test_every_command_and_option_has_help() -> None:
     for path, command in commands(program):
         assert command.help, path
         for parameter in command.params:
@@ -51,7 +51,7 @@ def test_every_command_and_option_has_a_help() -> None:
                 assert parameter.help, (path, parameter.name)
 
 
-def test_help_names_every_command(fofoca: Callable[..., Any]) -> None:
+def test_help_lists_every_command(fofoca: Callable[..., Any]) -> None:
     result = fofoca("--help")
     assert result.code == 0
     for name in COMMANDS:
@@ -67,7 +67,7 @@ def test_help_names_every_command(fofoca: Callable[..., Any]) -> None:
         (("settings", "set", "user/\udcff", "shares=2", "--replace"), "'user/\\\\xff' is not valid here"),
     ],
 )
-def test_arguments_that_are_no_text_are_refused_by_name(
+def test_non_utf_8_argument_is_rejected(
     fofoca: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...], told: str
 ) -> None:
     monkeypatch.setenv("FOFOCA_API", "http://127.0.0.1:9")
@@ -76,7 +76,7 @@ def test_arguments_that_are_no_text_are_refused_by_name(
 
 
 @pytest.mark.parametrize("group", ["lab", "image", "token", "sim"])
-def test_a_group_alone_shows_its_help(fofoca: Callable[..., Any], group: str) -> None:
+def test_group_without_subcommand_shows_help(fofoca: Callable[..., Any], group: str) -> None:
     result = fofoca(group)
     assert (result.code, result.err) == (0, "")
     assert "Commands:" in result.out
@@ -100,7 +100,7 @@ def test_a_group_alone_shows_its_help(fofoca: Callable[..., Any], group: str) ->
         (["agent", "--config", "/nonexistent.toml"], "/nonexistent.toml"),
     ],
 )
-def test_a_mistake_is_one_line_and_exit_code_2(fofoca: Callable[..., Any], words: list[str], said: str) -> None:
+def test_usage_error_is_one_line_with_exit_code_2(fofoca: Callable[..., Any], words: list[str], said: str) -> None:
     result = fofoca(*words)
     assert result.code == 2
     (line,) = result.err.splitlines()
@@ -120,7 +120,9 @@ def test_a_mistake_is_one_line_and_exit_code_2(fofoca: Callable[..., Any], words
         (ZeroDivisionError("oops"), 70),
     ],
 )
-def test_every_error_ends_as_one_line(fofoca: Callable[..., Any], agent: Any, error: BaseException, code: int) -> None:
+def test_every_exception_becomes_one_line_and_exit_code(
+    fofoca: Callable[..., Any], agent: Any, error: BaseException, code: int
+) -> None:
     def fail(*_: object, **__: object) -> None:
         raise error
 
@@ -131,23 +133,23 @@ def test_every_error_ends_as_one_line(fofoca: Callable[..., Any], agent: Any, er
     assert "Traceback" not in result.err
 
 
-def test_control_characters_in_texts_of_others_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_in_untrusted_text_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(["NAME", "WHY"], [["a\x1b[2Jb", "one\ntwo"], ["é", None]])
-    say("no \x1b]0;title\x07", 2, ["\x9b2J"])
+    report_error("no \x1b]0;title\x07", 2, ["\x9b2J"])
     out, told = capsys.readouterr()
     assert out.splitlines() == ["NAME       WHY", "a\\x1b[2Jb  one\\ntwo", "é"]
     assert told.splitlines() == ["fofoca: no \\x1b]0;title\\x07", "  \\x9b2J"]
 
 
 @pytest.mark.parametrize("program", ["node.cli.error_handling", "node.slurm.commands.program"])
-def test_an_output_without_utf_8_has_question_marks_and_file_names_as_they_are(program: str) -> None:
+def test_non_utf_8_locale_replaces_symbols_and_preserves_file_names(program: str) -> None:
     show = f"import sys, {program} as its; its.print_any_text(); print(chr(0x2588), sys.argv[1])"
     environment = {**os.environ, "LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
     done = subprocess.run([sys.executable, "-c", show, "gr\u00fcn"], env=environment, capture_output=True, check=False)
     assert (done.returncode, done.stdout) == (0, b"? gr\xc3\xbcn\n"), done.stderr
 
 
-def test_a_bug_shows_its_place_on_request(
+def test_debug_variable_reraises_internal_error(
     fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent.prepare("GET", "/v1/jobs/1", ZeroDivisionError("oops"))
@@ -159,26 +161,24 @@ def test_a_bug_shows_its_place_on_request(
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_is_a_script_of_that_shell(fofoca: Callable[..., Any], shell: str) -> None:
+def test_completion_prints_script_for_shell(fofoca: Callable[..., Any], shell: str) -> None:
     result = fofoca("completion", shell)
     assert result.code == 0
     assert f"_FOFOCA_COMPLETE={shell}_complete" in result.out
     assert ("COMP_WORDBREAKS=${COMP_WORDBREAKS//:}" in result.out) == (shell == "bash"), "image:tag is one word"
 
 
-def test_a_lab_node_between_off_and_on_is_said_to_be_so(
-    fofoca: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    keeper = (os.getpid(), state.start_ticks(os.getpid()))
-    node = state.LabNode("n1", 1, "", 0, 0, "", "", "", "", "no-such-network", *keeper)
+def test_lab_node_in_power_transition_is_reported(fofoca: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    holder = (os.getpid(), state.start_ticks(os.getpid()))
+    node = state.LabNode("n1", 1, "", 0, 0, "", "", "", "", "no-such-network", *holder)
     monkeypatch.setattr(state, "load", lambda: state.Lab("lxc", True, "", (node,), 0))
     result = fofoca("lab", "exec", "n1", "--", "true")
     assert (result.code, "n1 is just being switched off or on" in result.err) == (1, True)
 
 
-def test_without_a_terminal_what_takes_long_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
-    with progress_line(0.01) as tell:
-        tell("making 3 nodes")
+def test_progress_is_printed_once_without_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    with progress_line(0.01) as report:
+        report("making 3 nodes")
         said = ""
         for _ in range(1_000):
             said += capsys.readouterr().err
@@ -189,19 +189,19 @@ def test_without_a_terminal_what_takes_long_is_told_once(capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize("asked", ["version", "--version"])
-def test_version_is_that_of_the_code_that_runs(fofoca: Callable[..., Any], asked: str) -> None:
+def test_version_matches_running_code(fofoca: Callable[..., Any], asked: str) -> None:
     result = fofoca(asked)
     assert (result.code, result.out) == (0, f"fofoca {version()}\n")
 
 
 @pytest.mark.parametrize("words", [["version"], ["--version"], ["jobs"], ["jobs", "--json"]])
-def test_the_quick_form_of_a_command_prints_the_same(
+def test_fast_path_prints_same_output_as_full_program(
     fofoca: Callable[..., Any], agent: Any, words: list[str], capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     entry = {"id": 1001, "name": "a", "owner": "x", "home": "n1", "state": "running", "tasks": {"running": 1}}
     agent.prepare("GET", "/v1/jobs", [{**entry, "submitted_unix_s": 0.0}])
     whole = fofoca(*words)
-    command = quick_form(words)
+    command = find_quick_command(words)
     assert command is not None
     assert command(words) == whole.code == 0
     sys.stdout.flush()
@@ -214,23 +214,23 @@ def test_frequent_commands_do_not_import_click() -> None:
     assert not {"click", "inspect", "ssl", "http.client", "importlib.metadata"} & set(done.stdout.split())
 
 
-def test_jobs_and_submit_import_no_models_of_the_cluster() -> None:
+def test_jobs_and_submit_do_not_import_cluster_models() -> None:
     show = "import sys; from node.cli.commands import jobs, submit; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
     assert not {"msgspec", "scheduler.model.job", "rich", "trio", "ssl"} & set(done.stdout.split())
 
 
 @pytest.mark.parametrize("words", [[], ["jobs", "--help"], ["jobs", "x"], ["version", "x"], ["submit", "true"]])
-def test_lines_without_a_quick_form_go_to_the_whole_program(words: list[str]) -> None:
-    assert quick_form(words) is None
+def test_other_command_lines_have_no_fast_path(words: list[str]) -> None:
+    assert find_quick_command(words) is None
 
 
-def test_an_agent_starts_by_the_quick_form(tmp_path: Path) -> None:
+def test_agent_starts_through_fast_path(tmp_path: Path) -> None:
     config = tmp_path / "agent.toml"
     started = ["agent", "--config", str(config)]
-    assert quick_form(started) is None  # the whole program says what is wrong
+    assert find_quick_command(started) is None  # the whole program says what is wrong
     config.touch()
-    assert quick_form(started) == quick_form([*started, "--first-start", "new"])
-    assert quick_form(started) is not None
+    assert find_quick_command(started) == find_quick_command([*started, "--first-start", "new"])
+    assert find_quick_command(started) is not None
     for more in (["--check"], ["--help"], ["--first-start"], ["--first-start", "a", "b"]):
-        assert quick_form([*started, *more]) is None
+        assert find_quick_command([*started, *more]) is None

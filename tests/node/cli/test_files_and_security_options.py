@@ -29,16 +29,16 @@ def body(**options: Any) -> dict[str, Any]:
         ("data:/data:rw", {"name": "data", "target": "/data"}),
     ],
 )
-def test_a_volume_is_written_as_it_is_read(text: str, volume: dict[str, Any]) -> None:
+def test_volume_option_is_parsed(text: str, volume: dict[str, Any]) -> None:
     assert body(volume=(text,)) == {"volumes": [volume]}
 
 
-def test_a_path_of_the_host_is_no_volume() -> None:
+def test_host_path_is_rejected_as_volume() -> None:
     with pytest.raises(CommandError, match="not by a path"):
         body(volume=("/home/ana:/w",))
 
 
-def test_sizes_take_units_and_targets_have_defaults() -> None:
+def test_sizes_accept_units_and_targets_have_defaults() -> None:
     assert body(tmpfs=("/run:16M",)) == {"tmpfs": [{"target": "/run", "size_bytes": 16 << 20}]}
     assert body(scratch="1G") == {"scratch": {"size_bytes": 1 << 30}}
     assert body(root_size="64M") == {"root_bytes": 64 << 20}
@@ -49,7 +49,7 @@ def test_sizes_take_units_and_targets_have_defaults() -> None:
     assert body() == {}
 
 
-def test_secrets_come_from_files_variables_and_stdin_never_from_arguments(
+def test_secret_comes_from_file_or_variable_and_never_from_argument(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "key").write_bytes(b"\0binary\xff")
@@ -64,7 +64,7 @@ def test_secrets_come_from_files_variables_and_stdin_never_from_arguments(
     assert "hunter2" not in str(refused.value)
 
 
-def test_a_config_is_a_file_a_variable_or_a_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_comes_from_file_variable_or_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "run").write_text("#!/bin/sh")
     (tmp_path / "run").chmod(0o755)
     monkeypatch.setenv("GREETING", "hello")
@@ -87,22 +87,22 @@ def test_a_config_is_a_file_a_variable_or_a_text(tmp_path: Path, monkeypatch: py
         ({"secret": ("=@x",)}, "secret"),
     ],
 )
-def test_a_mistake_is_told_by_its_option(options: dict[str, Any], why: str) -> None:
+def test_error_names_its_option(options: dict[str, Any], why: str) -> None:
     with pytest.raises(CommandError, match=why):
         body(**options)
 
 
-def test_what_was_not_asked_of_confinement_is_left_out() -> None:
+def test_unset_security_options_are_omitted() -> None:
     nothing: dict[str, Any] = {"seccomp": None, "cap_add": (), "cap_drop": (), "mask": ()}
     assert fields_of(nothing, OPTIONS) == {}
-    asked = {**nothing, "seccomp": "strict", "cap_drop": ("ALL", "CAP_CHOWN")}
-    assert fields_of(asked, OPTIONS) == {"security": {"seccomp": "strict", "capabilities_drop": ["all", "chown"]}}
+    requested = {**nothing, "seccomp": "strict", "cap_drop": ("ALL", "CAP_CHOWN")}
+    assert fields_of(requested, OPTIONS) == {"security": {"seccomp": "strict", "capabilities_drop": ["all", "chown"]}}
 
 
-def test_the_check_of_a_host_is_for_people_and_for_programs(fofoca: Callable[..., Any]) -> None:
-    shown, told = fofoca("node", "check", "--all"), fofoca("node", "check", "--json")
-    findings = json.loads(told.out)
+def test_node_check_has_text_and_json_output(fofoca: Callable[..., Any]) -> None:
+    shown, as_json = fofoca("node", "check", "--all"), fofoca("node", "check", "--json")
+    findings = json.loads(as_json.out)
     assert {"name", "severity", "found", "meaning", "fix"} == set(findings[0])
     assert all(each["name"] in shown.out for each in findings)
     errors = any(each["severity"] == "error" for each in findings)
-    assert (shown.code, told.code) == ((1, 1) if errors else (0, 0))
+    assert (shown.code, as_json.code) == ((1, 1) if errors else (0, 0))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import Answer
+from node.base.client.api_client import ApiResponse
 
 Fofoca = Callable[..., Any]
 NOW_S = int(time.time())
@@ -26,20 +26,20 @@ def image(name: str, *copies: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {**document, "nodes": nodes, "copies": list(copies), "config": {}, **changes}
 
 
-def lines(answer: str) -> list[list[str]]:
-    return [line.split() for line in answer.splitlines()]
+def lines(output: str) -> list[list[str]]:
+    return [line.split() for line in output.splitlines()]
 
 
-def test_images_are_listed_with_who_has_them_and_how_far_they_are_on_their_way(fofoca: Fofoca, agent: Any) -> None:
-    coming = copy("n3", percent=40, imported_unix_s=0)
-    agent.prepare("GET", "/v1/images", [image("app", copy("n1"), copy("n2", uses=2), coming), image("", copy("n1"))])
+def test_image_list_shows_nodes_and_fetch_progress(fofoca: Fofoca, agent: Any) -> None:
+    fetching = copy("n3", percent=40, imported_unix_s=0)
+    agent.prepare("GET", "/v1/images", [image("app", copy("n1"), copy("n2", uses=2), fetching), image("", copy("n1"))])
     rows = lines(fofoca("image", "ls").out)
     assert rows[0] == ["IMAGE", "DIGEST", "SIZE", "AGE", "USES", "NODES"]
     assert rows[1] == ["app:1", "sha256:aaaaaaaaaaaa", "3M", "4h", "2", "n1,", "n2,", "n3", "(fetching", "40", "%)"]
     assert rows[2][:2] == ["(no", "name)"]
 
 
-def test_an_image_is_shown_with_its_users_and_how_it_is_run(fofoca: Fofoca, agent: Any) -> None:
+def test_image_show_lists_users_and_config(fofoca: Fofoca, agent: Any) -> None:
     config = {"entrypoint": ["/bin/app", "a b"], "env": [["PATH", "/bin"], ["A", "1"]], "user": "www"}
     users = [f"{number}.0.1" for number in range(12)]
     shown = image("app", copy("n1", uses=12, used_by=users), copy("n2", fetched=True), config=config)
@@ -54,10 +54,10 @@ def test_an_image_is_shown_with_its_users_and_how_it_is_run(fofoca: Fofoca, agen
     assert [row[:2] for row in lines(out)][-1] == ["n2", "fetched"]
 
 
-def test_a_build_tells_its_steps_and_prints_the_image(fofoca: Fofoca, agent: Any) -> None:
+def test_build_prints_progress_and_image(fofoca: Fofoca, agent: Any) -> None:
     steps = [{"progress": "I: one"}, {"progress": "I: two"}, {"image": image("deb", copy("n1"))}]
     body = b"".join(json.dumps(step).encode() + b"\n" for step in steps)
-    agent.prepare("POST", "/v1/images/deb:1/build", Answer(200, {}, body))
+    agent.prepare("POST", "/v1/images/deb:1/build", ApiResponse(200, {}, body))
     done = fofoca("image", "build", "deb:1", "--suite", "bookworm", "--include", "curl,g++", "--include", "tini")
     assert done.code == 0
     assert done.err == "I: one\nI: two\n"
@@ -72,15 +72,15 @@ def test_a_build_tells_its_steps_and_prints_the_image(fofoca: Fofoca, agent: Any
         (b'{"progress": "I: cut', "ended its answer early"),
     ],
 )
-def test_a_build_that_fails_says_why(fofoca: Fofoca, agent: Any, last: bytes, said: str) -> None:
-    agent.prepare("POST", "/v1/images/deb/build", Answer(200, {}, b'{"progress": "I: one"}\n' + last))
+def test_failed_build_prints_reason(fofoca: Fofoca, agent: Any, last: bytes, said: str) -> None:
+    agent.prepare("POST", "/v1/images/deb/build", ApiResponse(200, {}, b'{"progress": "I: one"}\n' + last))
     done = fofoca("image", "build", "deb", "--suite", "bookworm")
     assert done.code == 1
     assert done.err.startswith("I: one\nfofoca: deb was not built: ")
     assert said in done.err
 
 
-def test_a_prune_says_what_went_and_how_much_it_was(fofoca: Fofoca, agent: Any) -> None:
+def test_prune_lists_removed_images_and_freed_space(fofoca: Fofoca, agent: Any) -> None:
     gone = {"names": ["app:1"], "copies": [{"node": "n2", "digest": "sha256:" + "b" * 64, "size_bytes": 3 << 20}]}
     agent.prepare("DELETE", "/v1/images?unused_for_s=604800&keep_last=2&dry_run=yes", gone)
     done = fofoca("image", "prune", "--unused-for", "7d", "--keep-last", "2", "--dry-run")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import Answer
+from node.base.client.api_client import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
 from node.base.notation.job_syntax import job_name
 from node.cli import task_pages
@@ -27,7 +27,7 @@ def job(state: str, *tasks: dict[str, Any], job_id: int = 1001) -> dict[str, Any
     return {**known, "state": state, "counts": Counter(task["state"] for task in tasks), "tasks": list(tasks)}
 
 
-def test_submit_prints_the_id_alone_and_sends_only_what_was_asked(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_submit_prints_only_id_and_sends_only_given_options(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
     result = fofoca("submit", "--name", "n", "--cpu", "250m", "--memory", "64M", "--image", "busybox", "--array", "0-9",
                     "--time", "60s", "--stop-grace", "1m", "--env", "A=b=c", "--", "echo", "--name", "-x")  # fmt: skip
@@ -51,18 +51,18 @@ def test_submit_prints_the_id_alone_and_sends_only_what_was_asked(fofoca: Callab
     ]
 
 
-def test_a_command_needs_no_dashes_before_it(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_command_needs_no_double_dash(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 5, "home": "n1"})
     assert fofoca("submit", "ls", "-l", "--time").code == 0
     assert agent.asked[0][2] == {"name": "ls", "argv": ["ls", "-l", "--time"]}
 
 
 @pytest.mark.parametrize("command", ["./_build.sh", "übung.sh", "x" * 64, "-", "a b", "日本.py", "/bin/ls"])
-def test_every_command_makes_a_valid_name(command: str) -> None:
+def test_every_command_yields_valid_job_name(command: str) -> None:
     validate(JobSpec(name=job_name(command), argv=(command,), request=Resources(cpu_milli=1000, memory_bytes=1 << 30)))
 
 
-def test_a_variable_that_is_not_set_is_no_default(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_empty_option_value_is_rejected(fofoca: Callable[..., Any], agent: Any) -> None:
     for option in ("dependency", "time", "begin", "partition", "array"):
         result = fofoca("submit", f"--{option}=", "--", "true")
         assert (result.code, result.err.startswith(f"fofoca: {option}: '' is not valid")) == (2, True)
@@ -72,7 +72,7 @@ def test_a_variable_that_is_not_set_is_no_default(fofoca: Callable[..., Any], ag
     assert not agent.asked
 
 
-def test_limits_may_be_above_requests(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_limit_may_exceed_request(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 5, "home": "n1"})
     fofoca("submit", "--limit-memory", "1G", "--", "x")
     assert agent.asked[0][2]["limit"] == {"memory_bytes": 1 << 30}
@@ -91,39 +91,39 @@ def test_wait_returns_0_1_or_124(fofoca: Callable[..., Any], agent: Any) -> None
     assert result.err == "fofoca: job 3 has not ended within 20ms\n"
 
 
-def test_wait_outlives_the_restart_of_an_agent(fofoca: Callable[..., Any], agent: Any) -> None:
-    away = ApiProblem(503, {"title": "home unreachable", "detail": "n1 does not answer"})
+def test_wait_survives_agent_restart(fofoca: Callable[..., Any], agent: Any) -> None:
+    unreachable = ApiProblem(503, {"title": "home unreachable", "detail": "n1 does not answer"})
     gone = AgentUnreachable("http://x", "connection refused")
-    agent.prepare("GET", "/v1/jobs/1", job("running"), away, gone, job("succeeded", OK))
+    agent.prepare("GET", "/v1/jobs/1", job("running"), unreachable, gone, job("succeeded", OK))
     assert fofoca("wait", "1").code == 0
 
 
-def test_wait_in_vain_for_a_job_whose_home_is_away_says_so(fofoca: Callable[..., Any], agent: Any) -> None:
-    away = ApiProblem(503, {"title": "Another node can't be reached", "detail": "node n1: no answer"})
-    agent.prepare("GET", "/v1/jobs/1", away)
+def test_wait_timeout_reports_unreachable_home(fofoca: Callable[..., Any], agent: Any) -> None:
+    unreachable = ApiProblem(503, {"title": "Another node can't be reached", "detail": "node n1: no answer"})
+    agent.prepare("GET", "/v1/jobs/1", unreachable)
     result = fofoca("wait", "1", "--timeout", "20ms")
     assert result.code == 124
     assert result.err.startswith("fofoca: nobody could say within 20ms whether job 1 has ended: node n1: no answer")
 
 
-def test_an_agent_that_takes_a_question_and_is_silent_is_not_taken_for_bad_input(fofoca, agent):
+def test_unresponsive_agent_has_different_exit_code_than_missing_agent(fofoca, agent):
     agent.prepare("GET", "/v1/jobs/1", AgentUnreachable("http://x", "no answer within 10 s"))
     assert (fofoca("job", "1").code, fofoca("wait", "1", "--timeout", "20ms").code) == (75, 124)
     agent.prepare("GET", "/v1/jobs/1", NoAgent("http://x", "connection refused"))
     assert (fofoca("job", "1").code, fofoca("wait", "1").code) == (2, 2)
 
 
-def test_wait_for_an_unknown_job_fails_at_once(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_wait_for_unknown_job_fails_immediately(fofoca: Callable[..., Any], agent: Any) -> None:
     assert fofoca("wait", "77").code == 2
 
 
-def test_json_is_exactly_what_the_node_said(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_json_output_is_unmodified_response(fofoca: Callable[..., Any], agent: Any) -> None:
     said = job("failed", OK, BAD)
     agent.prepare("GET", "/v1/jobs/1001", said)
     assert json.loads(fofoca("job", "1001", "--json").out) == said
 
 
-def test_a_job_is_shown_with_its_tasks(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_job_is_shown_with_its_tasks(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1001", job("failed", OK, BAD))
     lines = fofoca("job", "1001").out.splitlines()
     assert lines[0] == "1001 (x) failed, of lab, home n1"
@@ -131,7 +131,7 @@ def test_a_job_is_shown_with_its_tasks(fofoca: Callable[..., Any], agent: Any) -
     assert lines[3].split() == ["1", "failed", "n3", "1", "7"]
 
 
-def test_what_follows_the_first_page_of_tasks_counts_too(
+def test_tasks_beyond_first_page_are_included(
     fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_pages, "TASKS_PER_PAGE", 2)
@@ -150,9 +150,9 @@ def test_what_follows_the_first_page_of_tasks_counts_too(
     assert fofoca("job", "1001").out.endswith("... and 3 more (--json shows all)\n")
 
 
-def test_jobs_names_the_homes_that_did_not_answer(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_jobs_names_missing_homes(fofoca: Callable[..., Any], agent: Any) -> None:
     listed = [{**job("running"), "tasks": {"running": 2, "pending": 0}}]
-    without, whole = (Answer(200, {"x-fofoca-missing": "n3"}, json.dumps(each).encode()) for each in ([], listed))
+    without, whole = (ApiResponse(200, {"x-fofoca-missing": "n3"}, json.dumps(each).encode()) for each in ([], listed))
     agent.prepare("GET", "/v1/jobs", without, whole)
     result = fofoca("jobs")
     assert agent.asked[-1][2] == {"whole": 1}
@@ -164,12 +164,12 @@ def test_jobs_names_the_homes_that_did_not_answer(fofoca: Callable[..., Any], ag
     assert json.loads(fofoca("jobs", "--json").out) == listed
 
 
-def test_explain_says_why_in_words(fofoca: Callable[..., Any], agent: Any) -> None:
-    answer = {
+def test_explain_prints_summary_reasons_and_position(fofoca: Callable[..., Any], agent: Any) -> None:
+    response = {
         "id": 1001, "state": "pending", "summary": "waits for memory", "position": 2, "waiting": 5, "leader": "n1",
         "reasons": [{"text": "memory: short on 3 nodes"}],
     }  # fmt: skip
-    agent.prepare("GET", "/v1/jobs/1001/explain", answer)
+    agent.prepare("GET", "/v1/jobs/1001/explain", response)
     assert fofoca("explain", "1001").out.splitlines() == [
         "1001 pending: waits for memory",
         "  memory: short on 3 nodes",
@@ -177,13 +177,13 @@ def test_explain_says_why_in_words(fofoca: Callable[..., Any], agent: Any) -> No
     ]
 
 
-def test_explain_says_each_reason_and_the_place_in_the_queue_once(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_explain_prints_each_reason_and_position_once(fofoca: Callable[..., Any], agent: Any) -> None:
     short = ExhaustedDimension("cpu", 2000, 1000, 2, 1).describe(3)
-    answer = {
+    response = {
         "id": 1001, "state": "pending", "summary": f"1 task waiting: {short}; place 2 of 5 in the queue of leader n1",
         "reasons": [{"text": short}], "position": 2, "waiting": 5, "leader": "n1", "start_in_s": 3540.0,
     }  # fmt: skip
-    agent.prepare("GET", "/v1/jobs/1001/explain", answer)
+    agent.prepare("GET", "/v1/jobs/1001/explain", response)
     first, start = fofoca("explain", "1001").out.splitlines()
     assert "cpu is short on 2 of 3 nodes (asks 2 cores, at best 1 core free), 1 of them could never take it" in first
     assert "about 59m, by the time limits of what runs (`scheduler.estimate_s`, an hour by default, where" in start
@@ -199,16 +199,18 @@ def test_explain_says_each_reason_and_the_place_in_the_queue_once(fofoca: Callab
         ({"image": "busybox", "command": ["echo", "a b"]}, "echo 'a b' in busybox"),
     ],
 )  # fmt: skip
-def test_a_job_says_what_it_runs(fofoca: Callable[..., Any], agent: Any, asked: dict[str, Any], said: str) -> None:
+def test_job_shows_its_command_and_image(
+    fofoca: Callable[..., Any], agent: Any, asked: dict[str, Any], said: str
+) -> None:
     amounts = {"cpu_milli": 1000, "memory_bytes": 64 << 20}
     agent.prepare("GET", "/v1/jobs/1001", job("running", OK) | {"asked": asked | amounts})
     assert fofoca("job", "1001").out.splitlines()[-1] == f"It runs {said}; a task asks for 1 core, 64M"
 
 
-def test_explain_and_job_begin_with_what_went_wrong_last(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], agent: Any) -> None:
     failure = {"task": 3, "attempt": 4, "node": "n2", "reason": "exit code 1", "unix_s": 0.0, "last_lines": "a\nFATAL"}
-    answer = {"id": 1001, "state": "pending", "summary": "1 task waiting: a pause", "last_failure": failure}
-    agent.prepare("GET", "/v1/jobs/1001/explain", answer)
+    response = {"id": 1001, "state": "pending", "summary": "1 task waiting: a pause", "last_failure": failure}
+    agent.prepare("GET", "/v1/jobs/1001/explain", response)
     agent.prepare("GET", "/v1/jobs/1001", job("pending", OK) | {"last_failure": failure})
     said = ["attempt 4 of task 3 on n2 ended: exit code 1", "    a", "    FATAL"]
     assert fofoca("explain", "1001").out.splitlines() == [
@@ -219,7 +221,7 @@ def test_explain_and_job_begin_with_what_went_wrong_last(fofoca: Callable[..., A
     assert fofoca("job", "1001").out.splitlines()[1:4] == said
 
 
-def test_cancelling_what_has_ended_is_told(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_cancelling_finished_job_is_reported(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("DELETE", "/v1/jobs/1", {"id": 1, "state": "cancelled"})
     agent.prepare("DELETE", "/v1/jobs/2", {"id": 2, "state": "succeeded"})
     assert fofoca("cancel", "1").code == 0
@@ -227,9 +229,7 @@ def test_cancelling_what_has_ended_is_told(fofoca: Callable[..., Any], agent: An
     assert (result.code, result.err) == (1, "fofoca: job 2 had already ended (succeeded)\n")
 
 
-def test_cancelling_a_job_whose_record_is_lost_ends_what_nodes_run_of_it(
-    fofoca: Callable[..., Any], agent: Any
-) -> None:
+def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("DELETE", "/v1/jobs/1002", ApiProblem(404, {"detail": "no job 1002"}))
     agent.prepare("GET", "/v1/nodes", [{"name": "n1", "orphans": {}}, {"name": "n3", "orphans": {"n2": 1}}])
     agent.prepare("DELETE", "/v1/nodes/n3/tasks/1002", [{}], ApiProblem(404, {"detail": "n3 runs nothing of it"}))
@@ -240,10 +240,8 @@ def test_cancelling_a_job_whose_record_is_lost_ends_what_nodes_run_of_it(
     assert "no job 1002" in unknown.err
 
 
-def test_a_job_whose_home_is_away_is_told_apart_from_one_that_is_not_there(
-    fofoca: Callable[..., Any], agent: Any
-) -> None:
-    away = {"type": "urn:fofoca:problem:node-unreachable", "detail": "node n2: it alone knows job 1002"}
-    agent.prepare("GET", "/v1/jobs/1002", ApiProblem(503, away))
+def test_unreachable_home_and_unknown_job_have_different_exit_codes(fofoca: Callable[..., Any], agent: Any) -> None:
+    unreachable = {"type": "urn:fofoca:problem:node-unreachable", "detail": "node n2: it alone knows job 1002"}
+    agent.prepare("GET", "/v1/jobs/1002", ApiProblem(503, unreachable))
     agent.prepare("GET", "/v1/jobs/1003", ApiProblem(404, {"detail": "no job 1003"}))
     assert [fofoca("job", id).code for id in ("1002", "1003")] == [75, 2]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.client.api_client import Agents, Answer
+from node.base.client.api_client import Agents, ApiResponse
 from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
 from node.base.host.preflight import checks
@@ -20,40 +20,40 @@ from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 KEY = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=\n"
 
 
-def test_an_invitation_is_the_line_to_be_typed_on_the_new_host(agent, fofoca):
-    answer = {"token": "TOKEN", "address": "192.168.1.11:8642", "hosts": 4, "until": time.time() + 7_200.5}
-    agent.prepare("POST", "/v1/cluster/invitations", answer)
+def test_invite_prints_join_command(agent, fofoca):
+    response = {"token": "TOKEN", "address": "192.168.1.11:8642", "hosts": 4, "until": time.time() + 7_200.5}
+    agent.prepare("POST", "/v1/cluster/invitations", response)
     printed = fofoca("cluster", "invite", "--hosts", "4", "--valid", "2h")
     assert agent.asked == [("POST", "/v1/cluster/invitations", {"hosts": 4, "valid_s": 7_200})]
     assert "4 more hosts" in printed.out
     assert "    fofoca cluster join 192.168.1.11:8642 --token TOKEN\n" in printed.out
-    assert json.loads(fofoca("cluster", "invite", "--json").out) == answer
+    assert json.loads(fofoca("cluster", "invite", "--json").out) == response
 
 
 @pytest.fixture
 def welcoming(monkeypatch):
     """A cluster that welcomes by one invitation, and a host without errors or a service manager."""
-    invitation, asked = Invitation.new(), []
+    invitation, join_requests = Invitation.new(), []
 
-    def answer(self, path, body, **query):
-        asked.append(invitation.open(body, Newcomer))
+    def respond(self, path, body, **query):
+        join_requests.append(invitation.decrypt(body, Newcomer))
         welcome = Welcome("main", KEY, ("192.168.1.11:7946",), 7946, 8642, "10.77.2.0/24", routed=True)
-        return Answer(200, {}, invitation.seal(welcome))
+        return ApiResponse(200, {}, invitation.encrypt(welcome))
 
-    monkeypatch.setattr(Agents, "post_bytes", answer)
+    monkeypatch.setattr(Agents, "post_bytes", respond)
     monkeypatch.setattr(cluster, "_check_host", lambda former, force: None)
     monkeypatch.setattr(host_setup, "has_service_manager", lambda: False)
-    return invitation, asked
+    return invitation, join_requests
 
 
-def test_a_host_that_joins_keeps_its_own_settings_and_gets_the_clusters(welcoming, fofoca, tmp_path):
-    invitation, asked = welcoming
+def test_join_keeps_local_settings_and_adds_cluster_settings(welcoming, fofoca, tmp_path):
+    invitation, join_requests = welcoming
     path = tmp_path / "agent.toml"
     path.write_text('[node]\nlabels = { disk = "ssd" }\n[runtime]\naddress_pool = "10.1.0.0/24"\n')
     options = ("--address", "192.168.1.12", "--name", "n2", "--config", str(path))
     printed = fofoca("cluster", "join", "127.0.0.1", "--token", str(invitation), *options)
     assert printed.code == 0, printed.err
-    assert [(each.name, each.address) for each in asked] == [("n2", "192.168.1.12")]
+    assert [(each.name, each.address) for each in join_requests] == [("n2", "192.168.1.12")]
     config = agent_config.load(path)
     assert (config.node.name, config.node.labels, config.gossip.host) == ("n2", {"disk": "ssd"}, "192.168.1.12")
     assert (config.cluster.seeds, config.runtime.address_pool) == (("192.168.1.11:7946",), "10.77.2.0/24")
@@ -64,7 +64,7 @@ def test_a_host_that_joins_keeps_its_own_settings_and_gets_the_clusters(welcomin
     assert "belongs to cluster main" in again.err
 
 
-def test_the_host_is_checked_where_its_data_will_be(fofoca, tmp_path, monkeypatch):
+def test_host_check_uses_configured_data_directory(fofoca, tmp_path, monkeypatch):
     seen = []
     error = checks.Finding("layers", checks.Severity.ERROR, "none", "no container starts", "mount another")
     monkeypatch.setattr(checks, "check_host", lambda host: seen.append(host.data_directory) or [error])
@@ -74,18 +74,18 @@ def test_the_host_is_checked_where_its_data_will_be(fofoca, tmp_path, monkeypatc
     assert seen == ["/srv/fofoca"]
 
 
-def test_a_host_without_a_default_route_is_asked_for_its_address(welcoming, fofoca, tmp_path, monkeypatch):
-    def no_way(host):
+def test_host_without_default_route_requires_address(welcoming, fofoca, tmp_path, monkeypatch):
+    def no_route(host):
         raise InvalidValue("address", host, "this host has no way there")
 
-    monkeypatch.setattr(host_setup, "address_towards", no_way)
+    monkeypatch.setattr(host_setup, "address_towards", no_route)
     refused = fofoca("cluster", "create", "--config", str(tmp_path / "agent.toml"))
     assert refused.code == 2
     assert "no default route" in refused.err
-    assert host_setup.ANYWHERE not in refused.err
+    assert host_setup.DEFAULT_ROUTE_PROBE not in refused.err
 
 
-def test_a_cluster_is_made_beside_the_hosts_networks_and_told_as_json(welcoming, fofoca, tmp_path, monkeypatch):
+def test_create_avoids_host_networks_and_prints_json(welcoming, fofoca, tmp_path, monkeypatch):
     monkeypatch.setattr(host_setup, "networks", lambda: ("192.168.1.0/24", "10.77.1.0/24"))
     path = tmp_path / "agent.toml"
     made = fofoca("cluster", "create", "lab", "--address", "192.168.1.11", "--config", str(path), "--json")
@@ -99,14 +99,14 @@ def test_a_cluster_is_made_beside_the_hosts_networks_and_told_as_json(welcoming,
     assert network == "10.77.2.0/24"
 
 
-def test_what_is_no_token_is_refused_before_anybody_is_asked(welcoming, fofoca):
+def test_malformed_token_is_rejected_before_any_request(welcoming, fofoca):
     refused = fofoca("cluster", "join", "127.0.0.1", "--token", "no-token")
     assert refused.code == 2
     assert "fofoca cluster invite" in refused.err
     assert not welcoming[1]
 
 
-def test_a_wrong_port_is_told_with_where_to_find_the_right_one(welcoming, fofoca, tmp_path, monkeypatch):
+def test_wrong_port_error_points_to_invite_output(welcoming, fofoca, tmp_path, monkeypatch):
     def hang_up(self, path, body):
         raise AgentUnreachable("127.0.0.1:7946", "the connection broke")
 
@@ -117,13 +117,13 @@ def test_a_wrong_port_is_told_with_where_to_find_the_right_one(welcoming, fofoca
     assert "port that `fofoca cluster invite` printed" in refused.err
 
 
-def test_the_configuration_that_the_manual_has_written_by_hand_is_the_one_that_commands_write(tmp_path):
+def test_manual_config_example_matches_generated_config(tmp_path):
     page = (Path(__file__).parents[3] / "docs" / "installing.md").read_text()
     by_hand = re.search(r"^ {4}\[node\]\n.*?^(?=\w)", page, re.MULTILINE | re.DOTALL)[0]
     (tmp_path / "by-hand.toml").write_text(textwrap.dedent(by_hand))
     path, seeds = tmp_path / "agent.toml", ("192.168.1.11:7946", "192.168.1.12:7946")
     welcome = Welcome("main", KEY, seeds, 7946, 8642, "10.77.1.0/24", routed=True)
-    host_setup.write(path, host_setup.former_config(path), None, "192.168.1.11", welcome)
+    host_setup.write(path, host_setup.existing_config(path), None, "192.168.1.11", welcome)
     written = path.read_text().replace(str(tmp_path), "/etc/fofoca")
     path.write_text(written)
     assert agent_config.load(tmp_path / "by-hand.toml") == agent_config.load(path)

@@ -27,7 +27,7 @@ def life(options: dict[str, Any]) -> dict[str, Any]:
         ({"health_tcp": 1, "unhealthy": "report"}, {"tcp": 1, "unhealthy": "report"}),
     ],
 )  # fmt: skip
-def test_checks_are_written_as_they_are_read(options: dict[str, Any], health: dict[str, Any]) -> None:
+def test_health_options_are_parsed(options: dict[str, Any], health: dict[str, Any]) -> None:
     assert life(options) == {"health": health}
 
 
@@ -41,17 +41,17 @@ def test_checks_are_written_as_they_are_read(options: dict[str, Any], health: di
         ("B:USR1@60", {"warn_signal": "USR1", "warn_s": 60.0, "warn_alone": True}),
     ],
 )
-def test_warnings_are_written_as_with_sbatch(text: str, warning: dict[str, Any]) -> None:
+def test_warning_signal_uses_sbatch_syntax(text: str, warning: dict[str, Any]) -> None:
     assert life({"signal": text}) == warning
 
 
-def test_a_stop_signal_has_a_name_or_a_number() -> None:
+def test_stop_signal_accepts_name_or_number() -> None:
     assert [life({"stop_signal": text})["stop_signal"] for text in ("QUIT", "sigint", "28")] == [
         "QUIT", "INT", "WINCH",
     ]  # fmt: skip
 
 
-def test_what_was_not_asked_for_is_not_sent() -> None:
+def test_unset_options_are_not_sent() -> None:
     assert life({}) == {}
 
 
@@ -67,6 +67,6 @@ def test_what_was_not_asked_for_is_not_sent() -> None:
         {"stop_signal": "4711"},
     ],
 )
-def test_a_mistake_is_named(options: dict[str, Any]) -> None:
+def test_invalid_option_is_named(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidValue, match=r"health-|signal"):
         life(options)

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import Answer
+from node.base.client.api_client import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.cli import task_output, timed_output
 
 
-def piece(data: bytes, end: int, ended: bool) -> Answer:
-    return Answer(200, {"x-next-offset": str(end), "x-ended": "1" if ended else "0"}, data)
+def piece(data: bytes, end: int, ended: bool) -> ApiResponse:
+    return ApiResponse(200, {"x-next-offset": str(end), "x-ended": "1" if ended else "0"}, data)
 
 
 @pytest.fixture
@@ -26,31 +26,31 @@ def one_task(agent: Any) -> Any:
     return agent
 
 
-def test_bytes_come_through_as_they_are(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_output_bytes_are_passed_through(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"a\nb", 3, False), piece(b"c", 4, True))
     assert fofoca("logs", "1", "--stdout").out == "a\nbc"
     assert [given["offset"] for _, path, given in one_task.asked if path.endswith("logs")] == [0, 3]
 
 
-def test_output_comes_before_errors(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_stdout_is_printed_before_stderr(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"out\n", 4, True), piece(b"err\n", 4, True))
     assert fofoca("logs", "1").out == "out\nerr\n"
     assert [given["stream"] for _, path, given in one_task.asked if path.endswith("logs")] == ["stdout", "stderr"]
 
 
-def test_lines_of_several_tasks_are_told_apart(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_lines_of_several_tasks_are_prefixed(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 3}, {"index": 4}]})
-    answers = [piece(b"one\ntw", 6, False), piece(b"o", 7, True), piece(b"", 0, True), piece(b"x\n", 2, True)]
-    agent.prepare("GET", "/v1/jobs/1/logs", *answers, piece(b"", 0, True))
+    responses = [piece(b"one\ntw", 6, False), piece(b"o", 7, True), piece(b"", 0, True), piece(b"x\n", 2, True)]
+    agent.prepare("GET", "/v1/jobs/1/logs", *responses, piece(b"", 0, True))
     assert fofoca("logs", "1").out == "[3] one\n[3] two\n[4] x\n"
 
 
-def test_following_ends_with_the_task(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_follow_stops_when_task_finishes(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"a", 1, False), piece(b"", 1, False), piece(b"b", 2, True))
     assert fofoca("logs", "-f", "1").out == "ab"
 
 
-def test_one_task_of_an_array_is_asked_for_directly(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_single_array_task_is_requested_directly(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"x", 1, True))
     assert fofoca("logs", "1", "--task", "3", "--stderr").out == "x"
     assert agent.asked[0][2] == {
@@ -63,30 +63,28 @@ def test_one_task_of_an_array_is_asked_for_directly(fofoca: Callable[..., Any], 
     }
 
 
-def test_logs_end_at_the_size_that_the_output_had_when_they_were_asked_for(
-    fofoca: Callable[..., Any], one_task: Any
-) -> None:
+def test_logs_stop_at_initial_output_size(fofoca: Callable[..., Any], one_task: Any) -> None:
     sized = [piece(b"ab", end, False)._replace(headers={"x-next-offset": str(end), "x-size": "4"}) for end in (2, 4, 6)]
     one_task.prepare("GET", "/v1/jobs/1/logs", *sized)
     assert fofoca("logs", "1", "--stdout").out == "abab"
 
 
-def test_an_attempt_is_named_by_its_number_or_as_the_previous_one(fofoca: Callable[..., Any], one_task: Any) -> None:
-    answer = piece(b"old", 3, True)._replace(headers={"x-next-offset": "3", "x-ended": "1", "x-attempt": "2"})
-    for words, asked in ((("--attempt", "2"), 2), (("--previous",), "previous")):
+def test_attempt_is_selected_by_number_or_previous(fofoca: Callable[..., Any], one_task: Any) -> None:
+    response = piece(b"old", 3, True)._replace(headers={"x-next-offset": "3", "x-ended": "1", "x-attempt": "2"})
+    for words, expected_attempt in ((("--attempt", "2"), 2), (("--previous",), "previous")):
         one_task.asked.clear()
-        one_task.prepare("GET", "/v1/jobs/1/logs", answer)
+        one_task.prepare("GET", "/v1/jobs/1/logs", response)
         assert fofoca("logs", "1", *words).out == "oldold"
         given = [given for _, path, given in one_task.asked if path.endswith("logs")]
-        assert [(each["attempt"], each["alone"]) for each in given] == [(asked, 1), (2, 1)]
+        assert [(each["attempt"], each["alone"]) for each in given] == [(expected_attempt, 1), (2, 1)]
     assert fofoca("logs", "1", "--attempt", "2", "--previous").code == 2
 
 
-def test_both_outputs_are_of_the_attempt_that_wrote_last(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_both_streams_come_from_last_attempt_with_output(fofoca: Callable[..., Any], one_task: Any) -> None:
     headers = {"x-next-offset": "6", "x-ended": "1", "x-attempt": "2", "x-newest-attempt": "3"}
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"FATAL\n", 6, True)._replace(headers=headers))
-    ran = fofoca("logs", "1")
-    assert (ran.code, ran.err) == (0, "fofoca: attempt 3 has written nothing yet; this is of attempt 2\n")
+    result = fofoca("logs", "1")
+    assert (result.code, result.err) == (0, "fofoca: attempt 3 has written nothing yet; this is of attempt 2\n")
     assert [given.get("attempt") for _, path, given in one_task.asked if path.endswith("logs")] == [None, 2]
 
 
@@ -99,84 +97,84 @@ def test_both_outputs_are_of_the_attempt_that_wrote_last(fofoca: Callable[..., A
         ({"start": 5, "end": None}, 2, ("--attempt", "1"), 74),
     ],
 )
-def test_what_is_missing_is_said_and_is_an_exit_code(
+def test_gap_is_reported_and_sets_exit_code(
     fofoca: Callable[..., Any], one_task: Any, gap: dict[str, Any], newest: int, words: tuple[str, ...], code: int
 ) -> None:
     """But for what a lost attempt may have written last, when another one followed."""
-    told = json.dumps([{"stream": "stdout", "why": "n2 is gone", "attempt": 1, **gap}])
-    headers = {"x-next-offset": "9", "x-ended": "1", "x-newest-attempt": str(newest), "x-gaps": told}
+    gaps = json.dumps([{"stream": "stdout", "why": "n2 is gone", "attempt": 1, **gap}])
+    headers = {"x-next-offset": "9", "x-ended": "1", "x-newest-attempt": str(newest), "x-gaps": gaps}
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"", 9, True)._replace(headers=headers))
-    ran = fofoca("logs", "1", "--stdout", *words)
-    assert ran.code == code
-    assert "n2 is gone" in ran.err
+    result = fofoca("logs", "1", "--stdout", *words)
+    assert result.code == code
+    assert "n2 is gone" in result.err
 
 
-def test_a_gap_that_an_older_node_passes_over_is_seen(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_gap_skipped_by_older_node_is_detected(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"ab", 2, False), piece(b"cd", 9, True))
-    ran = fofoca("logs", "1", "--stdout")
-    assert (ran.out, ran.code) == ("abcd", 74)
-    assert "5 bytes of stdout between byte 2 and byte 7" in ran.err
+    result = fofoca("logs", "1", "--stdout")
+    assert (result.out, result.code) == ("abcd", 74)
+    assert "5 bytes of stdout between byte 2 and byte 7" in result.err
 
 
 BROKEN = AgentUnreachable("n1", "the connection broke")
 
 
 @pytest.mark.parametrize("words", [("--stdout",), ("--stdout", "-f")])
-def test_the_rest_comes_from_another_agent_when_the_one_that_was_asked_ends(
+def test_logs_resume_after_agent_connection_breaks(
     fofoca: Callable[..., Any], one_task: Any, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_output, "RETRY_S", 0.0)
-    away = ApiProblem(503, {"detail": "n1 does not answer"})
-    one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"ab", 2, False), BROKEN, away, piece(b"cd", 4, True))
-    ran = fofoca("logs", "1", *words)
-    assert (ran.out, ran.err, ran.code) == ("abcd", "", 0)
+    unreachable = ApiProblem(503, {"detail": "n1 does not answer"})
+    one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"ab", 2, False), BROKEN, unreachable, piece(b"cd", 4, True))
+    result = fofoca("logs", "1", *words)
+    assert (result.out, result.err, result.code) == ("abcd", "", 0)
 
 
 @pytest.mark.parametrize("timed", [(), ("--timestamps",)])
-def test_what_no_agent_has_any_more_is_said_with_an_exit_code(
+def test_unavailable_remainder_is_reported_with_exit_code(
     fofoca: Callable[..., Any], one_task: Any, timed: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_output, "REST_S", 0.0)
+    monkeypatch.setattr(task_output, "RESUME_TIMEOUT_S", 0.0)
     one_task.prepare("GET", "/v1/jobs/1/logs", stamped("01.000Z a"), BROKEN)
-    ran = fofoca("logs", "1", *timed)
-    assert ("a\n" in ran.out, ran.code) == (True, 74)
-    assert "the connection broke" in ran.err
+    result = fofoca("logs", "1", *timed)
+    assert ("a\n" in result.out, result.code) == (True, 74)
+    assert "the connection broke" in result.err
 
 
-def test_where_nobody_answers_at_all_there_is_nothing_to_wait_for(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_logs_fail_immediately_if_first_request_fails(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", BROKEN)
     assert fofoca("logs", "1").code not in (0, 74)
 
 
-def test_a_slow_reader_gets_all_and_is_heard_of_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_output, "HOLD_S", 0.02)
+def test_slow_reader_gets_all_output_and_sends_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task_output, "KEEPALIVE_INTERVAL_S", 0.02)
     read_end, write_end = os.pipe()
-    told, got = threading.Event(), bytearray()
+    notified, received = threading.Event(), bytearray()
 
     def read() -> None:
-        told.wait(10)  # not a byte before the nodes have heard of this reader
+        notified.wait(10)  # not a byte before the nodes have heard of this reader
         while piece := os.read(read_end, 65536):
-            got.extend(piece)
+            received.extend(piece)
 
     reader = threading.Thread(target=read)
     reader.start()
-    task_output.write_patiently(write_end, b"x" * 300_000, told.set, always=True)
+    task_output.write_with_keepalive(write_end, b"x" * 300_000, notified.set, always=True)
     os.close(write_end)
     reader.join()
     os.close(read_end)
-    assert len(got) == 300_000
+    assert len(received) == 300_000
 
 
-def stamped(*lines: str, ended: bool = False, **headers: str) -> Answer:
+def stamped(*lines: str, ended: bool = False, **headers: str) -> ApiResponse:
     text = "".join(f"2026-12-23T13:00:{line}\n" for line in lines).encode()
-    return Answer(200, {"x-next-offset": str(len(text)), "x-ended": "1" if ended else "0", **headers}, text)
+    return ApiResponse(200, {"x-next-offset": str(len(text)), "x-ended": "1" if ended else "0", **headers}, text)
 
 
 def instances(*jobs: int) -> dict[str, Any]:
     return {"name": "web", "owner": "ana", "instances": [{"job": job} for job in jobs]}
 
 
-def test_of_a_service_all_instances_are_read_in_the_order_of_time(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_service_logs_merge_instances_by_timestamp(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/services/web", instances(7, 8))
     agent.prepare("GET", "/v1/jobs/7/logs", stamped("01.000Z a", "04.000Z d", ended=True), stamped(ended=True))
     agent.prepare("GET", "/v1/jobs/8/logs", stamped("03.000Z c", ended=True), stamped("02.000Z b", ended=True))
@@ -186,10 +184,10 @@ def test_of_a_service_all_instances_are_read_in_the_order_of_time(fofoca: Callab
     assert fofoca("logs", "web", "--stdout", "-t").out == "[7] 2026-12-23T13:00:01.000Z a\n"
 
 
-def test_following_a_service_goes_on_with_new_instances_until_it_is_removed(
+def test_following_service_includes_new_instances_until_removal(
     fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timed_output, "LOOK_S", 0.0)
+    monkeypatch.setattr(timed_output, "DISCOVERY_INTERVAL_S", 0.0)
     gone = ApiProblem(404, {"detail": "no service web"})
     agent.prepare("GET", "/v1/services/web", instances(7), instances(7), instances(7, 8), gone)
     agent.prepare("GET", "/v1/jobs/7/logs", stamped("01.000Z a"), stamped("02.000Z b", ended=True))
@@ -197,17 +195,17 @@ def test_following_a_service_goes_on_with_new_instances_until_it_is_removed(
     assert fofoca("logs", "web", "-f").out == "[7] a\n[7] b\n[8] c\n[8] d\n"
 
 
-def test_an_instance_whose_home_is_away_does_not_hide_the_others(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_instance_with_unreachable_home_does_not_hide_others(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/services/web", instances(7, 8))
     agent.prepare("GET", "/v1/jobs/7/logs", ApiProblem(503, {"detail": "n3 does not answer"}))
     agent.prepare("GET", "/v1/jobs/8/logs", stamped("01.000Z a", ended=True))
-    ran = fofoca("logs", "web", "--stdout")
-    assert (ran.code, ran.out, ran.err) == (74, "[8] a\n", "fofoca: 7: n3 does not answer\n")
+    result = fofoca("logs", "web", "--stdout")
+    assert (result.code, result.out, result.err) == (74, "[8] a\n", "fofoca: 7: n3 does not answer\n")
 
 
-def test_the_last_lines_of_a_task_are_those_of_both_outputs(fofoca: Callable[..., Any], one_task: Any) -> None:
-    answers = stamped("01.000Z a", "04.000Z d", ended=True), stamped("02.000Z b", "03.000Z c", ended=True)
-    one_task.prepare("GET", "/v1/jobs/1/logs", *answers)
+def test_tail_covers_both_streams(fofoca: Callable[..., Any], one_task: Any) -> None:
+    responses = stamped("01.000Z a", "04.000Z d", ended=True), stamped("02.000Z b", "03.000Z c", ended=True)
+    one_task.prepare("GET", "/v1/jobs/1/logs", *responses)
     assert fofoca("logs", "1", "--tail", "2", "--since", "1h").out == "c\nd\n"
     given = one_task.asked[-1][2]
     assert (given["tail"], given["timestamps"]) == (2, 1)
@@ -215,7 +213,7 @@ def test_the_last_lines_of_a_task_are_those_of_both_outputs(fofoca: Callable[...
     assert "expected how long ago" in fofoca("logs", "1", "--since", "soon").err
 
 
-def test_a_task_that_never_ran_says_why(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_task_that_never_ran_prints_reason(fofoca: Callable[..., Any], agent: Any) -> None:
     reason = "the image has no command nosuch"
     agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0, "state": "failed", "reason": reason}]})
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"", 0, True))

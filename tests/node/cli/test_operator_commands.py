@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.cli.commands.queue import COUNTERS, add_up
+from node.cli.commands.queue import COUNTERS, sum_by_keys
 
-LINE = {
+QUEUE = {
     "leader": "n1",
     "waiting": 3,
     "jobs": [
@@ -32,25 +32,25 @@ USAGE = [
 ]
 
 
-def test_the_line_is_a_table_with_what_holds_a_job_aside(fofoca: Callable[..., Any], agent: Any) -> None:
-    agent.prepare("GET", "/v1/queue", LINE)
+def test_queue_table_shows_why_jobs_are_blocked(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("GET", "/v1/queue", QUEUE)
     lines = fofoca("queue").out.splitlines()
     assert lines[1].split()[:3] == ["1", "1001", "ana"]
     assert lines[1].endswith("in 40s  lower tiers give way on 1 node")
     assert lines[2].endswith("-       no room in the limit of licence matlab")
     assert lines[3] == "... and 1 more in the queue of leader n1"
-    assert json.loads(fofoca("queue", "--json").out) == LINE
+    assert json.loads(fofoca("queue", "--json").out) == QUEUE
 
 
-def test_top_without_a_terminal_shows_everything_once(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_top_without_terminal_prints_once(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/nodes", [])
-    agent.prepare("GET", "/v1/queue", LINE)
+    agent.prepare("GET", "/v1/queue", QUEUE)
     agent.prepare("GET", "/v1/jobs", [])
     out = fofoca("top").out
     assert all(word in out for word in ("NODE", "PLACE", "TASKS"))
 
 
-def test_usage_is_added_up_by_what_is_asked_for(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_usage_is_grouped_by_requested_key(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/usage", USAGE)
     table = fofoca("usage", "--by", "user").out.splitlines()
     assert [line.split()[:2] for line in table[1:]] == [["ana", "5"], ["ben", "4"]]
@@ -72,15 +72,15 @@ rows = st.lists(
 
 
 @given(rows, st.permutations(["day", "user", "account"]), st.integers(1, 3))
-def test_every_grouping_has_the_same_sum(records: list[dict[str, Any]], keys: list[str], count: int) -> None:
-    groups = add_up(records, keys[:count])
+def test_every_grouping_has_same_total(records: list[dict[str, Any]], keys: list[str], count: int) -> None:
+    groups = sum_by_keys(records, keys[:count])
     for counter in COUNTERS:
         assert sum(group[counter] for group in groups) == sum(row[counter] for row in records)
 
 
-def test_jobs_are_in_the_order_of_their_numbers() -> None:
+def test_usage_by_job_is_sorted_numerically() -> None:
     rows = [{"job": job} | dict.fromkeys(COUNTERS, 1) for job in (10001, 9001, 10001)]
-    assert [(row["job"], row["attempts"]) for row in add_up(rows, ["job"])] == [(9001, 1), (10001, 2)]
+    assert [(row["job"], row["attempts"]) for row in sum_by_keys(rows, ["job"])] == [(9001, 1), (10001, 2)]
 
 
 def changed(fofoca: Callable[..., Any], agent: Any, name: str, *fields: str) -> Any:
@@ -90,7 +90,7 @@ def changed(fofoca: Callable[..., Any], agent: Any, name: str, *fields: str) -> 
     return agent.asked[-1][2]
 
 
-def test_settings_are_sent_as_the_fields_they_mean(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_settings_arguments_are_converted_to_api_fields(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/settings", [])
     fields = ("constraints=gpu; rack in (a, b)", "time_limit_max=2h", "default=true")
     expected = {"constraints": ["gpu", "rack in (a, b)"], "time_limit_max_s": 7200, "default": True}
@@ -105,7 +105,7 @@ def test_settings_are_sent_as_the_fields_they_mean(fofoca: Callable[..., Any], a
         assert fofoca(*wrong).code == 2
 
 
-def test_amounts_are_taken_under_the_apis_names_too(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_settings_accept_api_field_names(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/settings", [])
     assert changed(fofoca, agent, "user/a", "cpu_milli_max=2000", "memory_bytes_max=1G") == {
         "cpu_milli_max": 2000, "memory_bytes_max": 1 << 30,
@@ -115,14 +115,14 @@ def test_amounts_are_taken_under_the_apis_names_too(fofoca: Callable[..., Any], 
     assert "cpu_max=2 is 2 cores" in fofoca("settings", "set", "user/a", "cpu_milli_max=2").err
 
 
-def test_a_change_leaves_what_it_does_not_name(fofoca: Callable[..., Any], agent: Any) -> None:
-    there = {"kind": "user", "name": "ana", "account": "physics", "shares": 3, "cpu_milli_max": 2000}
-    agent.prepare("GET", "/v1/settings", [{**there, "name": "ben", "shares": 9}, there])
+def test_settings_set_keeps_unnamed_fields(fofoca: Callable[..., Any], agent: Any) -> None:
+    existing = {"kind": "user", "name": "ana", "account": "physics", "shares": 3, "cpu_milli_max": 2000}
+    agent.prepare("GET", "/v1/settings", [{**existing, "name": "ben", "shares": 9}, existing])
     assert changed(fofoca, agent, "user/ana", "cpu_max=4", "account=") == {"shares": 3, "cpu_milli_max": 4000}
     assert changed(fofoca, agent, "user/ana", "cpu_max=4", "--replace") == {"cpu_milli_max": 4000}
 
 
-def test_settings_are_shown_as_they_are_set(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_settings_show_output_round_trips_through_set(fofoca: Callable[..., Any], agent: Any) -> None:
     fields = {"constraints": ["gpu", "rack in (a, b)"], "time_limit_max_s": 7200.0, "open": True, "users": []}
     partition = {"kind": "partition", "name": "gpu", **fields}
     user = {"kind": "user", "name": "*", "cpu_milli_max": 1500, "memory_bytes_max": 1 << 30, "tasks_max": 0}
@@ -136,7 +136,7 @@ def test_settings_are_shown_as_they_are_set(fofoca: Callable[..., Any], agent: A
     assert changed(fofoca, agent, *shown[0], "--replace") == {name: fields[name] for name in fields if fields[name]}
 
 
-def test_a_reservation_has_a_start_and_an_end(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_reserve_sends_start_and_end(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("PUT", "/v1/settings/reservation/night", {})
     fofoca("reserve", "night", "--nodes", "n1,n2", "--user", "ana", "--start", "now+1h", "--for", "30m")
     body = agent.asked[-1][2]
@@ -145,7 +145,7 @@ def test_a_reservation_has_a_start_and_an_end(fofoca: Callable[..., Any], agent:
     assert body["start_unix_s"] == pytest.approx(time.time() + 3600, abs=60)
 
 
-def test_a_dry_run_says_where_and_when(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_dry_run_prints_nodes_and_start_time(fofoca: Callable[..., Any], agent: Any) -> None:
     now = {"places": {"n2": 3}, "start_in_s": 0, "waiting": 0, "summary": "", "reasons": []}
     later = {"places": {}, "start_in_s": 90, "waiting": 2, "summary": "cpu is short", "reasons": []}
     agent.prepare("POST", "/v1/jobs?test_only=1", now, later)
@@ -154,7 +154,7 @@ def test_a_dry_run_says_where_and_when(fofoca: Callable[..., Any], agent: Any) -
     assert fofoca("submit", "--test-only", "--", "x").out == expected
 
 
-def test_submit_names_account_partition_licences_and_extras(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_submit_sends_account_partition_licences_and_extras(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--account", "p", "--partition", "gpu", "--reservation", "night", "--nice", "5",
            "--licence", "matlab:2", "--licence", "maple", "--extra", "gpu:2", "--", "x")  # fmt: skip
@@ -166,7 +166,7 @@ def test_submit_names_account_partition_licences_and_extras(fofoca: Callable[...
     assert fofoca("submit", "--licence", "a:b", "--", "x").code == 2
 
 
-def test_settings_of_a_file_are_set_one_by_one(agent, fofoca, tmp_path):
+def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     path = tmp_path / "settings.json"
     path.write_text('[{"kind": "partition", "name": "gpu", "constraints": ["gpu"]}, {"kind": "user", "name": "ana"}]')
     agent.prepare("PUT", "/v1/settings/partition/gpu", {})

@@ -13,7 +13,7 @@ from node.api.schema.job_schema import JobBody
 from node.cli.commands.submit import submit
 from node.cli.job_body import ENVIRONMENT
 from node.cli.options.forms import READERS
-from scheduler.model.options import API_ONLY, OPTIONS, TOGETHER, option_of
+from scheduler.model.options import API_ONLY, OPTIONS, SAME_OPTION, option_for_field
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
 from scheduler.model.spec.life import Life
@@ -30,19 +30,19 @@ def fields(value: msgspec.Struct, above: str = "") -> Iterator[str]:
             yield from fields(inner, f"{above}{name}.")
 
 
-def test_each_field_of_a_job_has_its_row_and_each_row_a_field() -> None:
-    told = {option.field for option in OPTIONS}
+def test_option_table_matches_job_fields() -> None:
+    covered = {option.field for option in OPTIONS}
     within_one_option = {"life.health.http.port", "life.health.http.path"}
     as_of_health = {f"life.image_health.{name}" for name in Health.__struct_fields__}
-    assert set(fields(WHOLE)) - within_one_option - as_of_health == told
+    assert set(fields(WHOLE)) - within_one_option - as_of_health == covered
 
 
-def test_each_form_can_be_read() -> None:
-    apart = {API_ONLY.form, TOGETHER.form, ENVIRONMENT}
+def test_every_value_form_has_parser() -> None:
+    apart = {API_ONLY.form, SAME_OPTION.form, ENVIRONMENT}
     assert {option.value.form for option in OPTIONS} - apart == set(READERS)
 
 
-def test_a_field_at_its_default_asks_nothing_of_nodes() -> None:
+def test_default_values_require_no_node_features() -> None:
     for option in OPTIONS:
         if option.needs:
             usual = reduce(getattr, option.field.split("."), JobBody())
@@ -60,13 +60,13 @@ def test_a_field_at_its_default_asks_nothing_of_nodes() -> None:
         ("nothing.like_it", ""),
     ],
 )
-def test_an_error_names_the_option_that_sets_the_field(field: str, option: str) -> None:
-    assert option_of(field) == option
+def test_field_maps_to_its_option(field: str, option: str) -> None:
+    assert option_for_field(field) == option
 
 
 @pytest.mark.parametrize(
     ("typed", "own"), [("--mem=4G", "--memory"), ("--cpus=2", "--limit-cpu"), ("--gres=gpu", "--extra")]
 )
-def test_the_word_of_another_program_leads_to_the_option(typed: str, own: str) -> None:
+def test_other_tools_option_suggests_equivalent(typed: str, own: str) -> None:
     run = CliRunner().invoke(submit, [typed, "--", "true"])
     assert (run.exit_code, f"here it is {own}." in run.output) == (2, True), run.output

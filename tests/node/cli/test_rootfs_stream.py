@@ -30,13 +30,13 @@ def tar_of(names: list[str]) -> bytes:
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
-def test_a_tar_goes_as_it_is_whatever_it_is_called(tmp_path: Path, compress: Callable[[bytes], bytes]) -> None:
+def test_tar_is_sent_unchanged_regardless_of_file_name(tmp_path: Path, compress: Callable[[bytes], bytes]) -> None:
     path = tmp_path / "image.anything"
     path.write_bytes(compress(tar_of(["bin/sh", "etc/passwd"])))
     assert b"".join(upload.read(path)) == path.read_bytes()
 
 
-def test_a_directory_becomes_a_tar_without_devices_and_names_of_users(tmp_path: Path) -> None:
+def test_directory_becomes_tar_without_user_names(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "sh").write_text("x" * 1_000_000)
     (tmp_path / "link").symlink_to("bin/sh")
@@ -56,29 +56,29 @@ def test_a_directory_becomes_a_tar_without_devices_and_names_of_users(tmp_path: 
         (gzip.compress(b"x" * 600, mtime=0), "a tar"),
     ],
 )
-def test_what_is_no_tar_is_refused_at_once(tmp_path: Path, content: bytes, said: str) -> None:
+def test_non_tar_file_is_rejected_immediately(tmp_path: Path, content: bytes, said: str) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
     with pytest.raises(InvalidValue, match=said):
         upload.read(path)
 
 
-def test_a_damaged_compression_is_refused_at_once(tmp_path: Path) -> None:
+def test_truncated_gzip_is_rejected_immediately(tmp_path: Path) -> None:
     path = tmp_path / "image.tar.gz"
     path.write_bytes(gzip.compress(tar_of(["x"] * 50), mtime=0)[:40])
     with pytest.raises(InvalidValue, match="undamaged"):
         upload.read(path)
 
 
-def test_a_compression_that_was_sent_in_text_mode_is_refused_at_once(tmp_path: Path) -> None:
+def test_corrupted_gzip_is_rejected_immediately(tmp_path: Path) -> None:
     path = tmp_path / "image.tar.gz"
-    packed = gzip.compress(os.urandom(2000), mtime=0)
-    path.write_bytes(packed[:12] + b"\xff" * 400 + packed[400:])
+    compressed = gzip.compress(os.urandom(2000), mtime=0)
+    path.write_bytes(compressed[:12] + b"\xff" * 400 + compressed[400:])
     with pytest.raises(InvalidValue, match="undamaged"):
         upload.read(path)
 
 
-def test_a_tar_may_come_through_a_pipe_and_be_of_the_first_form(tmp_path: Path) -> None:
+def test_v7_tar_can_be_read_from_pipe(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/x").write_text("x" * 600_000)
     tar = subprocess.run(["tar", "-C", tmp_path, "--format=v7", "-c", "etc"], capture_output=True, check=True).stdout
@@ -89,12 +89,12 @@ def test_a_tar_may_come_through_a_pipe_and_be_of_the_first_form(tmp_path: Path) 
     writer.join()
 
 
-def test_a_missing_path_is_refused(tmp_path: Path) -> None:
+def test_missing_path_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="No such file"):
         upload.read(tmp_path / "nothing")
 
 
-def test_giving_up_early_leaves_no_thread_stuck(tmp_path: Path) -> None:
+def test_closing_stream_early_leaks_no_thread(tmp_path: Path) -> None:
     (tmp_path / "big").write_bytes(bytes(5_000_000))
     before = threading.active_count()
     chunks = upload.read(tmp_path)

@@ -22,7 +22,7 @@ def service(version: int = 1, state: str = "healthy", **changes: Any) -> dict[st
     }  # fmt: skip
 
 
-def test_deploying_waits_until_it_is_healthy_and_tells_what_is_done(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_deploy_waits_until_healthy_and_prints_progress(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("PATCH", PATH, service(2, "updating"))
     agent.prepare("GET", PATH, service(2, "updating", doing="waits for 1 instance"), service(2))
     result = fofoca(
@@ -36,14 +36,14 @@ def test_deploying_waits_until_it_is_healthy_and_tells_what_is_done(fofoca: Call
     assert "at_once" not in body
 
 
-def test_going_back_is_exit_code_1_with_the_reason(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_automatic_rollback_exits_1_with_reason(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("PATCH", PATH, service(2, "updating"))
     agent.prepare("GET", PATH, service(1, failed_version=2, failed_reason="exit code 3"))
     result = fofoca("service", "deploy", "web", "--image", "shop")
     assert (result.code, result.err) == (1, "fofoca: version 2 of web was given up: exit code 3; version 1 runs on\n")
 
 
-def test_a_plan_changes_nothing_and_names_each_instance(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_plan_lists_action_per_instance(fofoca: Callable[..., Any], agent: Any) -> None:
     planned = service(2, "updating", starts=2, changes=["env"])
     planned["instances"][0] |= {"version": 1, "action": "replace"}
     agent.prepare("PATCH", f"{PATH}?plan=1", planned)
@@ -55,7 +55,7 @@ def test_a_plan_changes_nothing_and_names_each_instance(fofoca: Callable[..., An
     ]
 
 
-def test_a_file_gives_what_the_command_line_does_not(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
+def test_command_line_overrides_options_from_file(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     file = tmp_path / "web.toml"
     file.write_text(
         'name = "web"\nimage = "shop"\nreplicas = 3\npublish = ["8088:80"]\nhealth-http = "80/"\n'
@@ -74,13 +74,13 @@ def test_a_file_gives_what_the_command_line_does_not(fofoca: Callable[..., Any],
     )
 
 
-def test_what_a_node_refuses_is_told_of_the_option(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_deploy_without_name_is_rejected(fofoca: Callable[..., Any], agent: Any) -> None:
     result = fofoca("service", "deploy", "--image", "shop")
     assert (result.code, "no name" in result.err) == (2, True)
     assert agent.asked == []
 
 
-def test_deploy_keeps_what_is_not_named_unless_anew_is_given(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_deploy_sends_patch_by_default_and_put_to_replace(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("PATCH", PATH, service(2))
     agent.prepare("PUT", PATH, service(3))
     assert fofoca("service", "deploy", "web", "--env", "V=2").code == 0
@@ -90,18 +90,18 @@ def test_deploy_keeps_what_is_not_named_unless_anew_is_given(fofoca: Callable[..
     ]
 
 
-def test_scaling_going_back_and_ending(fofoca: Callable[..., Any], agent: Any) -> None:
-    for what in ("scale", "restart", "rollback"):
-        agent.prepare("POST", f"{PATH}/{what}", service())
+def test_scale_restart_rollback_and_rm_send_requests(fofoca: Callable[..., Any], agent: Any) -> None:
+    for action in ("scale", "restart", "rollback"):
+        agent.prepare("POST", f"{PATH}/{action}", service())
     agent.prepare("DELETE", PATH, service())
     assert fofoca("service", "scale", "web", "4").code == 0
     assert fofoca("service", "restart", "web").code == 0
     assert fofoca("service", "rollback", "web").code == 0
     assert fofoca("service", "rm", "web").code == 0
-    assert [asked[2] for asked in agent.asked] == [{"replicas": 4}, {}, {"version": 0}, None]
+    assert [request[2] for request in agent.asked] == [{"replicas": 4}, {}, {"version": 0}, None]
 
 
-def test_services_and_their_instances_are_listed(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_services_and_instances_are_listed(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/services", [service()])
     assert fofoca("service", "ls").out.splitlines()[1].split() == [
         "web",
@@ -118,7 +118,7 @@ def test_services_and_their_instances_are_listed(fofoca: Callable[..., Any], age
     assert shown[3].split() == ["1001.0", "n1", "1", "running", "yes", "10.77.1.2"]
 
 
-def test_a_service_that_is_not_there_keeps_no_other_from_being_removed(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_unknown_service_does_not_stop_removal_of_others(fofoca: Callable[..., Any], agent: Any) -> None:
     for name in ("a", "b"):
         agent.prepare("DELETE", f"/v1/services/{name}", service())
     result = fofoca("service", "rm", "a", "nosuch", "b")
@@ -126,7 +126,7 @@ def test_a_service_that_is_not_there_keeps_no_other_from_being_removed(fofoca: C
     assert [path for _, path, _ in agent.asked] == [f"/v1/services/{name}" for name in ("a", "nosuch", "b")]
 
 
-def test_a_service_that_starts_again_and_again_is_told_in_the_list(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_list_shows_restart_loop(fofoca: Callable[..., Any], agent: Any) -> None:
     known = service()
     known["instances"][0] |= {"reason": "started again 2 times, last after: out of memory"}
     agent.prepare("GET", "/v1/services", [service()])
@@ -134,14 +134,14 @@ def test_a_service_that_starts_again_and_again_is_told_in_the_list(fofoca: Calla
     assert fofoca("service", "ls").out.splitlines()[1].endswith("started again 2 times, last after: out of memory")
 
 
-def test_the_list_names_the_version_that_a_fault_was_of(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_list_names_failed_version(fofoca: Callable[..., Any], agent: Any) -> None:
     known = service(version=2, failed_version=1, failed_reason="unhealthy")
     agent.prepare("GET", "/v1/services", [known])
     agent.prepare("GET", PATH, known)
     assert fofoca("service", "ls").out.splitlines()[1].endswith("version 1 was given up: unhealthy")
 
 
-def test_what_others_wait_for_runs_once_as_a_job(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
+def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
         "services:\n  move: {image: shop, command: migrate, restart: 'no', ports: ['80:80']}\n"
         "  web: {image: shop, depends_on: {move: {condition: service_completed_successfully}}}\n"
@@ -149,25 +149,25 @@ def test_what_others_wait_for_runs_once_as_a_job(fofoca: Callable[..., Any], age
     agent.prepare("POST", "/v1/jobs", {"id": 1001})
     agent.prepare("GET", "/v1/jobs/1001", {"id": 1001, "name": "move", "state": "succeeded"})
     agent.prepare("PUT", PATH, service())
-    answer = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
-    assert (answer.code, answer.out.splitlines()[0]) == (0, "move: has ended well, as job 1001")
+    result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
+    assert (result.code, result.out.splitlines()[0]) == (0, "move: has ended well, as job 1001")
     (_, path, body), *_, (_, last, _) = agent.asked
     assert (path, body["name"], body["arguments"], last) == ("/v1/jobs", "move", ["migrate"], PATH)
     assert "publish" not in body.get("networking", {})
     agent.prepare("POST", "/v1/jobs", {"id": 1002})
     agent.prepare("GET", "/v1/jobs/1002", {"id": 1002, "name": "move", "state": "failed"})
-    answer = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
-    assert (answer.code, agent.asked[-1][1]) == (1, "/v1/jobs/1002")
+    result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
+    assert (result.code, agent.asked[-1][1]) == (1, "/v1/jobs/1002")
 
 
-def test_a_registry_may_send_nodes_to_one_more_host(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_registry_allow_adds_redirect_host(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/registries", [{"host": "quay.example", "beside": ["a.example"]}])
     agent.prepare("PUT", "/v1/registries/quay.example", {})
     assert fofoca("registry", "allow", "quay.example", "--beside", "b.example").code == 0
     assert agent.asked[-1][2] == {"beside": ["a.example", "b.example"]}
 
 
-def test_a_service_without_a_ready_instance_is_called_down(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., Any], agent: Any) -> None:
     """Programs get the state that released versions gave them."""
     for ready, word in ((0, "down"), (1, "degraded")):
         known = service(state="degraded", ready=ready, replicas=2)

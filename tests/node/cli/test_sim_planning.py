@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.cli.sim.nodes import figures_of
+from node.cli.sim.nodes import summarize_runs
 from scheduler.home.history import EndedPage, EndedTask
 from sim.planning.trials import BatchInputs
 from sim.replay.nodes import Demand, NodeSpec
@@ -31,16 +31,16 @@ def trace(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_a_size_is_found_and_shown_with_what_was_tried(fofoca: Callable[..., Any], trace: str) -> None:
-    words = ["sim", "size", trace, "--target", "p95_wait<10m", "--resamples", "2"]
-    size = json.loads(fofoca(*words, "--json").out)
+def test_size_finds_cluster_size_and_lists_trials(fofoca: Callable[..., Any], trace: str) -> None:
+    args = ["sim", "size", trace, "--target", "p95_wait<10m", "--resamples", "2"]
+    size = json.loads(fofoca(*args, "--json").out)
     assert size["share"] >= 0.9
     assert size["figures"]["p95_wait_s"] < 600
     assert size["nodes"]["processor"] == size["figures"]["processors"]
-    assert "enough in" in fofoca(*words).out
+    assert "enough in" in fofoca(*args).out
 
 
-def test_a_sweep_goes_on_with_what_its_file_has(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
+def test_sweep_resumes_from_output_file(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
     out = tmp_path / "sweep.jsonl"
     first = fofoca("sim", "sweep", trace, "--policy", "easy,sjbf", "--processors", "24,32", "--out", str(out))
     assert first.code == 0
@@ -52,20 +52,16 @@ def test_a_sweep_goes_on_with_what_its_file_has(fofoca: Callable[..., Any], trac
     assert len(out.read_text().splitlines()) == 6
 
 
-def test_a_sweep_does_not_take_results_of_another_file_of_that_name(
-    fofoca: Callable[..., Any], trace: str, tmp_path: Path
-) -> None:
-    words = ["sim", "sweep", trace, "--processors", "24", "--out", str(tmp_path / "sweep.jsonl"), "--json"]
-    first = json.loads(fofoca(*words).out)
+def test_sweep_does_not_reuse_results_of_changed_trace(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
+    args = ["sim", "sweep", trace, "--processors", "24", "--out", str(tmp_path / "sweep.jsonl"), "--json"]
+    first = json.loads(fofoca(*args).out)
     Path(trace).write_text(SWF.replace(" 600 ", " 700 "))
-    (again,) = json.loads(fofoca(*words).out)
+    (again,) = json.loads(fofoca(*args).out)
     assert again["figures"]["utilisation"] > first[0]["figures"]["utilisation"]
     assert len((tmp_path / "sweep.jsonl").read_text().splitlines()) == 2
 
 
-def test_planning_takes_the_filter_and_tells_of_bad_lines(
-    fofoca: Callable[..., Any], trace: str, tmp_path: Path
-) -> None:
+def test_planning_applies_filter_and_reports_bad_lines(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
     with Path(trace).open("a") as out:
         out.write("200 12000 0 600 4 -1 -1 4 -1 -1 1 1 -1 -1 -1 -1 -1 -1\nno job\n")
     sweep = ["sim", "sweep", trace, "--processors", "24", "--json", "--filter"]
@@ -80,20 +76,20 @@ def test_planning_takes_the_filter_and_tells_of_bad_lines(
     assert fofoca(*size, "--strict").code == 2
     pods = tmp_path / "pods.csv"
     pods.write_text("cpu_milli,memory_mib,creation_time,deletion_time\n1000,1024,0,10\nmany,1,0,1\n")
-    words = ["sim", "size", "--pods", str(pods), "--target", "refused<1%", "--node-type", "a:cpu=1,memory=1G"]
-    assert "bad line" in fofoca(*words, "--resamples", "0").err
-    assert fofoca(*words, "--filter", "strong").err == "fofoca: --filter: goes with TRACE only\n"
+    args = ["sim", "size", "--pods", str(pods), "--target", "refused<1%", "--node-type", "a:cpu=1,memory=1G"]
+    assert "bad line" in fofoca(*args, "--resamples", "0").err
+    assert fofoca(*args, "--filter", "strong").err == "fofoca: --filter: goes with TRACE only\n"
 
 
-def test_slurms_own_records_are_replayed(fofoca: Callable[..., Any], tmp_path: Path) -> None:
+def test_sacct_dump_is_replayed(fofoca: Callable[..., Any], tmp_path: Path) -> None:
     path = tmp_path / "dump.txt"
     path.write_text(SACCT)
     report = json.loads(fofoca("sim", "run", str(path), "--processors", "8", "--json").out)
     assert (report["jobs"], report["max_wait_s"]) == (2, 50)
 
 
-def test_wrong_words_are_one_line(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
-    for words in (
+def test_invalid_arguments_exit_2(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
+    for args in (
         ["size", trace, "--target", "speed<3"],
         ["size", trace, "--target", "p95_wait<1m", "--node-type", "big"],
         ["size", "--target", "p95_wait<1m"],
@@ -102,8 +98,8 @@ def test_wrong_words_are_one_line(fofoca: Callable[..., Any], trace: str, tmp_pa
         ["sweep", "--pods", trace, "--out", str(tmp_path / "x")],
         ["run", trace, "--mapping", trace],
     ):
-        result = fofoca("sim", *words)
-        assert (result.code, result.out) == (2, ""), words
+        result = fofoca("sim", *args)
+        assert (result.code, result.out) == (2, ""), args
         assert result.err.startswith("fofoca: ")
 
 
@@ -113,20 +109,20 @@ PODS = "cpu_milli,memory_mib,creation_time,deletion_time\n" + "".join(
 )
 
 
-def test_overcommit_is_compared_and_swept(fofoca: Callable[..., Any], tmp_path: Path) -> None:
+def test_overcommit_ratios_are_compared_and_swept(fofoca: Callable[..., Any], tmp_path: Path) -> None:
     cluster, pods, page, out = (tmp_path / name for name in ("c.toml", "p.csv", "o.html", "s.jsonl"))
     cluster.write_text(CLUSTER)
     pods.write_text(PODS)
     where = ["--cluster", str(cluster), "--pods", str(pods)]
-    words = ["sim", "run", *where, "--arrivals", "trace", "--overcommit", "1,2:2", "--usage", "mean=0.3,noise=0"]
-    runs = json.loads(fofoca(*words, "--report", str(page), "--json").out)["runs"]
+    args = ["sim", "run", *where, "--arrivals", "trace", "--overcommit", "1,2:2", "--usage", "mean=0.3,noise=0"]
+    runs = json.loads(fofoca(*args, "--report", str(page), "--json").out)["runs"]
     assert [run["refused"] for run in runs] == [24, 8]
     assert "Memory promised" in page.read_text()
     swept = fofoca("sim", "sweep", *where, "--overcommit", "1,2", "--usage", "mean=0.3", "--out", str(out), "--json")
     assert [round(run["figures"]["refused"] * 40) for run in json.loads(swept.out)] == [24, 8]
-    failing = fofoca(*words, "--failures", "every=1h,repair=10m", "--json")
+    failing = fofoca(*args, "--failures", "every=1h,repair=10m", "--json")
     assert json.loads(failing.out)["runs"][0]["outages"] >= 0
-    assert "no column says what they used" in fofoca(*words[:-1], "trace").err
+    assert "no column says what they used" in fofoca(*args[:-1], "trace").err
     for wrong in (
         ["--usage", "speed=1"],
         ["--usage", ""],
@@ -138,16 +134,14 @@ def test_overcommit_is_compared_and_swept(fofoca: Callable[..., Any], tmp_path: 
     assert fofoca("sim", "run", *where, "--overcommit", "2").code == 2
 
 
-def test_ctrl_c_shows_the_sizes_that_were_tried(
-    fofoca: Callable[..., Any], trace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ctrl_c_shows_sizes_tried(fofoca: Callable[..., Any], trace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     real, sizes = BatchInputs.run, set()
 
-    def pressed_at_the_third(self: BatchInputs, number: int, processors: int, *words: Any) -> Any:
+    def pressed_at_the_third(self: BatchInputs, number: int, processors: int, *args: Any) -> Any:
         sizes.add(processors)
         if len(sizes) == 3:
             raise KeyboardInterrupt
-        return real(self, number, processors, *words)
+        return real(self, number, processors, *args)
 
     monkeypatch.setattr(BatchInputs, "run", pressed_at_the_third)
     done = fofoca("sim", "size", trace, "--target", "p95_wait<1m", "--resamples", "0", "--json")
@@ -156,15 +150,17 @@ def test_ctrl_c_shows_the_sizes_that_were_tried(
     assert "interrupted; these sizes were tried" in done.err
 
 
-def test_a_seed_that_was_interrupted_does_not_count_beside_others() -> None:
+def test_interrupted_seed_is_excluded_if_others_completed() -> None:
     whole = place([NodeSpec("n1", 4000, 4096)], [Demand(1000, 1024)] * 4, "best-fit")
     cut = whole._replace(seed=1, allocated_fraction=0.1, complete=False)
-    figures = figures_of("best-fit", [whole, cut], {})
+    figures = summarize_runs("best-fit", [whole, cut], {})
     assert (figures["allocated_fraction"], figures["complete"]) == (1.0, False)
-    assert figures_of("best-fit", [cut], {})["allocated_fraction"] == 0.1
+    assert summarize_runs("best-fit", [cut], {})["allocated_fraction"] == 0.1
 
 
-def test_a_history_names_the_cluster_as_its_machine(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
+def test_history_processor_count_covers_cluster_and_peak_usage(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
+) -> None:
     """Four tasks of 8 cores at once, on a node that has shrunk since."""
     task = EndedTask(
         job=1, index=0, name="x", owner="a", account="", kind="batch", state="succeeded", node="n1", attempt=1,
@@ -181,14 +177,14 @@ def test_a_history_names_the_cluster_as_its_machine(fofoca: Callable[..., Any], 
     assert read_swf(tmp_path / "h.swf").processors == 16
 
 
-def test_what_is_learnt_is_shown_beside_other_rules_on_recorded_machines(
+def test_learned_overcommit_is_compared_with_other_rules_on_recorded_usage(
     fofoca: Callable[..., Any], tmp_path: Path
 ) -> None:
-    cluster, folder = tmp_path / "c.toml", tmp_path / "recorded"
+    cluster, directory = tmp_path / "c.toml", tmp_path / "recorded"
     cluster.write_text(CLUSTER)
-    folder.mkdir()
-    (folder / "a").write_text("10\n20\n" * 10)
-    where = ["sim", "run", "--cluster", str(cluster), "--usage", str(folder), "--days", "1"]
+    directory.mkdir()
+    (directory / "a").write_text("10\n20\n" * 10)
+    where = ["sim", "run", "--cluster", str(cluster), "--usage", str(directory), "--days", "1"]
     table = fofoca(*where, "--overcommit", "auto").out.splitlines()
     assert table[0].split()[:3] == ["PERMITTED", "USABLE", "CPU"]
     assert [line.split()[0] for line in table[1:]] == [

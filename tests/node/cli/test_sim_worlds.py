@@ -11,7 +11,7 @@ import pytest
 import sim.faults.world
 
 
-def test_the_same_seed_gives_the_same_gossip_byte_for_byte(fofoca: Callable[..., Any]) -> None:
+def test_same_seed_gives_identical_gossip_output(fofoca: Callable[..., Any]) -> None:
     words = ["sim", "gossip", "--nodes", "8", "--duration", "20", "--seed", "7", "--json"]
     first, second = fofoca(*words), fofoca(*words)
     assert first == second
@@ -19,7 +19,7 @@ def test_the_same_seed_gives_the_same_gossip_byte_for_byte(fofoca: Callable[...,
     assert "8 nodes, seed 7" in fofoca(*words[:-1]).out
 
 
-def test_a_world_that_keeps_the_promises_ends_well(fofoca: Callable[..., Any]) -> None:
+def test_world_without_violations_exits_0(fofoca: Callable[..., Any]) -> None:
     one = fofoca("sim", "world", "--nodes", "4", "--homes", "2", "--seed", "3")
     assert one.code == 0
     assert "seed 3: 4 nodes, 2 homes" in one.out
@@ -27,14 +27,14 @@ def test_a_world_that_keeps_the_promises_ends_well(fofoca: Callable[..., Any]) -
     assert fofoca("sim", "world", "--nodes", "3", "--seeds", "2").out == "2 seeds from 1 on: none broke a promise\n"
 
 
-def test_what_no_cluster_can_have_is_one_line(fofoca: Callable[..., Any]) -> None:
+def test_impossible_parameters_exit_2(fofoca: Callable[..., Any]) -> None:
     for words in (["gossip", "--nodes", "1"], ["gossip", "--loss", "2"], ["world", "--nodes", "0"]):
         result = fofoca("sim", *words)
         assert result.code == 2
         assert result.err.startswith("fofoca: ")
 
 
-def test_ctrl_c_tells_how_many_worlds_were_tried(fofoca: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_reports_number_of_seeds_tried(fofoca: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     real = sim.faults.world.run_world
 
     def pressed_at_seven(seed: int, *arguments: Any, **words: Any) -> Any:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from node.base.client.api_client import Answer
+from node.base.client.api_client import ApiResponse
 
 SITE = {
     "key": "b:u:ana:1", "owner": "ana", "phase": "awake", "hosts": ["ana.br", "www.ana.br"],
@@ -19,7 +19,7 @@ APP = {
 }  # fmt: skip
 
 
-def test_sites_are_listed_and_missing_keepers_told(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_site_list_reports_missing_controllers(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/sites", [SITE])
     result = fofoca("site", "ls", "--owner", "ana")
     head, line = result.out.splitlines()
@@ -28,19 +28,19 @@ def test_sites_are_listed_and_missing_keepers_told(fofoca: Callable[..., Any], a
     assert agent.asked == [("GET", "/v1/sites", {"owner": "ana"})]
     agent.prepare("GET", "/v1/sites", [{**SITE, "next_application": "demo;port=81"}])
     assert "demo;port=8080 (next: demo;port=81)" in fofoca("site", "ls").out
-    agent.prepare("GET", "/v1/sites", Answer(200, {"x-fofoca-missing": "n3,n4"}, b"[]"))
+    agent.prepare("GET", "/v1/sites", ApiResponse(200, {"x-fofoca-missing": "n3,n4"}, b"[]"))
     result = fofoca("site", "ls")
     assert (result.code, result.err) == (1, "fofoca: sites of the keepers n3, n4 are missing here: no answer\n")
 
 
-def test_a_site_is_shown_without_what_says_nothing(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_site_show_omits_empty_fields(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/sites/b:u:ana:1", SITE)
     lines = fofoca("site", "show", "b:u:ana:1").out.splitlines()
     assert "hosts:       ana.br, www.ana.br" in lines
     assert not any(line.startswith(("reason", "retry_s")) for line in lines)
 
 
-def test_waking_prints_where_it_answers_or_why_not(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_wake_prints_address_or_reason(fofoca: Callable[..., Any], agent: Any) -> None:
     path = "/v1/sites/b:u:ana:1/wake?wait_s=30"
     agent.prepare("POST", path, SITE)
     assert fofoca("site", "wake", "b:u:ana:1").out == "10.77.2.5:8080\n"
@@ -49,7 +49,7 @@ def test_waking_prints_where_it_answers_or_why_not(fofoca: Callable[..., Any], a
     assert (result.code, result.err) == (1, "fofoca: b:u:ana:1 is broken: nothing answers at port 8080\n")
 
 
-def test_sites_are_ended_or_removed_and_keys_stay_one_part_of_the_path(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_sleep_and_rm_send_requests_with_escaped_key(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/sites/b:u:ana:1/sleep", SITE)
     agent.prepare("DELETE", "/v1/sites/b:u:ana:1", SITE)
     assert fofoca("site", "sleep", "b:u:ana:1").code == fofoca("site", "rm", "b:u:ana:1").code == 0
@@ -58,9 +58,7 @@ def test_sites_are_ended_or_removed_and_keys_stay_one_part_of_the_path(fofoca: C
     assert result.code != 0
 
 
-def test_a_restart_reaches_sites_that_are_asleep_and_names_one_that_is_not_there(
-    fofoca: Callable[..., Any], agent: Any
-) -> None:
+def test_restart_includes_sleeping_sites_and_names_unknown_site(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/sites", [{**SITE, "phase": "asleep", "job": None}])
     agent.prepare("POST", "/v1/sites/b:u:ana:1/restart", SITE)
     assert fofoca("site", "restart", "--application", "demo").out == "b:u:ana:1\n"
@@ -78,7 +76,7 @@ def test_applications_are_listed_and_shown(fofoca: Callable[..., Any], agent: An
     assert (result.code, result.err) == (2, "fofoca: no application 'tomcat'; there are demo\n")
 
 
-def test_a_catalogue_is_checked_without_a_node(fofoca: Callable[..., Any], tmp_path: Path) -> None:
+def test_catalogue_is_checked_without_agent(fofoca: Callable[..., Any], tmp_path: Path) -> None:
     good, bad = tmp_path / "good.toml", tmp_path / "bad.toml"
     good.write_text('[app.web]\nimage = "busybox"\nport = 80\n')
     bad.write_text('[app.web]\nimage = "busybox"\nport = 80\nready_path = "no slash"\n')

@@ -15,12 +15,12 @@ def printed(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return capsys.readouterr().out.splitlines()
 
 
-def test_a_pipe_gets_each_row_on_one_line(capsys):
+def test_pipe_gets_one_line_per_row(capsys):
     assert [len(line.split()) for line in printed(capsys)] == [3, 6, 2]
 
 
 @pytest.mark.parametrize("columns", [30, 45, 80])
-def test_a_terminal_gets_no_line_that_it_would_break_and_no_word_less(capsys, monkeypatch, columns):
+def test_terminal_output_wraps_to_width_without_losing_text(capsys, monkeypatch, columns):
     whole = sorted(" ".join(printed(capsys)).split())
     monkeypatch.setattr(output, "terminal_columns", lambda: columns)
     lines = printed(capsys)

@@ -13,7 +13,7 @@ from node.base.security.tokens import id_of
 TOKEN = {"id": "3fa9c1", "name": "ana", "role": "user", "issued_unix_s": 1_700_000_000, "expires_unix_s": 1_731_536_000}
 
 
-def test_tokens_are_listed_with_their_days_and_revoked_by_their_ids(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_tokens_are_listed_with_dates_and_revoked_by_id(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/tokens", [TOKEN])
     agent.prepare("DELETE", "/v1/tokens/3fa9c1", TOKEN)
     head, row = fofoca("token", "list").out.splitlines()
@@ -23,18 +23,18 @@ def test_tokens_are_listed_with_their_days_and_revoked_by_their_ids(fofoca: Call
     assert agent.asked[-1][:2] == ("DELETE", "/v1/tokens/3fa9c1")
 
 
-def test_who_made_a_token_is_told_how_to_end_it(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
+def test_create_prints_revoke_hint(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     create_key(tmp_path / "key")
     made = fofoca("token", "create", "ana", "--role", "admin", "--key", str(tmp_path / "key"))
     token, id_ = made.out.strip(), id_of(made.out.strip())
     assert made.out == f"{token}\n"
     assert made.err == f"fofoca: `fofoca token revoke {id_}` ends it\n"
     agent.prepare("DELETE", f"/v1/tokens/{id_}", {**TOKEN, "name": ""})
-    told = fofoca("token", "revoke", id_)
-    assert (told.code, "no node has seen this token" in told.err) == (0, True)
+    result = fofoca("token", "revoke", id_)
+    assert (result.code, "no node has seen this token" in result.err) == (0, True)
 
 
-def test_a_token_is_revoked_by_itself_and_never_told_again(
+def test_token_can_be_revoked_by_value_and_is_never_echoed(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path
 ) -> None:
     create_key(tmp_path / "key")
@@ -43,10 +43,10 @@ def test_a_token_is_revoked_by_itself_and_never_told_again(
     agent.prepare("DELETE", path, ApiProblem(401, {"detail": "the token has expired"}), TOKEN)
     assert fofoca("token", "revoke", token).code == 0
     assert [asked[:2] for asked in agent.asked[-2:]] == [("DELETE", path)] * 2
-    for words in (("token", "revoke", token[:30]), ("job", token), ("token", token), (token,), ("wait", f"x{token}")):
-        told = fofoca(*words)
-        assert told.code == 2
-        assert not any(part in told.out + told.err for part in (token[:12], token[5:15], token[-10:])), told.err
+    for args in (("token", "revoke", token[:30]), ("job", token), ("token", token), (token,), ("wait", f"x{token}")):
+        result = fofoca(*args)
+        assert result.code == 2
+        assert not any(part in result.out + result.err for part in (token[:12], token[5:15], token[-10:])), result.err
 
 
 def test_revoke_lists_workloads_that_keep_running(fofoca: Callable[..., Any], agent: Any) -> None:

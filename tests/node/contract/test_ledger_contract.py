@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.ledger.etcd.client import EtcdAccess, EtcdGateway
+from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.etcd.ledger import EtcdLedger
 from node.ledger.protocol import InvalidChange, Ledger, LedgerClosed
 from node.ledger.sqlite.ledger import SqliteLedger
@@ -22,23 +22,23 @@ from tests.node.ledger.memory_ledger import MemoryLedger
 class Store:
     """A place where a ledger can be opened again and again."""
 
-    def __init__(self, backend: str, folder: Path, url: str) -> None:
+    def __init__(self, backend: str, directory: Path, url: str) -> None:
         self._backend = backend
-        self._folder = folder
+        self._directory = directory
         self._url = url
         self._fake = FakeEtcd()
         self._ledger: Ledger | None = None
 
     async def open(self) -> Ledger:
         if self._backend == "sqlite":
-            self._ledger = await SqliteLedger.open(self._folder / "ledger.db")
+            self._ledger = await SqliteLedger.open(self._directory / "ledger.db")
         elif self._backend == "two in one":
-            self._ledger = await home_record(self._folder, self._fake)
+            self._ledger = await home_record(self._directory, self._fake)
         elif "etcd" in self._backend:
             ours = "one" if "gRPC" in self._backend else ""
-            etcd = EtcdGateway(EtcdAccess(urls=(self._url,), cluster=ours)) if self._url else self._fake
-            prefix = f"/fofoca{self._folder}/homes/n1/"
-            self._ledger = await EtcdLedger.open(etcd, prefix, "n1", self._folder / "etcd.lock")
+            etcd = EtcdClient(EtcdAccess(urls=(self._url,), cluster=ours)) if self._url else self._fake
+            prefix = f"/fofoca{self._directory}/homes/n1/"
+            self._ledger = await EtcdLedger.open(etcd, prefix, "n1", self._directory / "etcd.lock")
         elif isinstance(self._ledger, MemoryLedger):
             self._ledger = self._ledger.crash()
         else:
@@ -80,11 +80,11 @@ async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     await store.close()
 
 
-async def test_a_new_ledger_is_empty(store: Store) -> None:
+async def test_new_ledger_is_empty(store: Store) -> None:
     assert await (await store.open()).load() == {}
 
 
-async def test_what_was_committed_is_there_after_reopening(store: Store) -> None:
+async def test_commits_survive_reopening(store: Store) -> None:
     ledger = await store.open()
     await ledger.commit([Put("job", "1001", b"a"), Put("job", "2001", b""), Put("node", "self", b"\x00\xff")])
     expected = {"job": {"1001": b"a", "2001": b""}, "node": {"self": b"\x00\xff"}}
@@ -92,14 +92,14 @@ async def test_what_was_committed_is_there_after_reopening(store: Store) -> None
     assert await (await store.reopen()).load() == expected
 
 
-async def test_keys_that_look_alike_stay_apart(store: Store) -> None:
+async def test_similar_keys_stay_distinct(store: Store) -> None:
     ledger = await store.open()
     keys = ["1", "01", "1.0", "1e0", " 1", "é", "e\u0301", "", "K" * 512, "k" * 512]
     await ledger.commit([Put("t", key, key.encode()) for key in keys])
     assert (await (await store.reopen()).load())["t"] == {key: key.encode() for key in keys}
 
 
-async def test_later_changes_of_one_commit_win(store: Store) -> None:
+async def test_last_change_in_commit_wins(store: Store) -> None:
     ledger = await store.open()
     await ledger.commit(
         [Put("t", "1", b"x"), Delete("t", "1"), Put("t", "1", b"y"), Put("t", "2", b"z"), Delete("t", "2")]
@@ -107,7 +107,7 @@ async def test_later_changes_of_one_commit_win(store: Store) -> None:
     assert await ledger.load() == {"t": {"1": b"y"}}
 
 
-async def test_large_batches_and_large_values_come_back_as_they_were(store: Store) -> None:
+async def test_large_batches_and_values_round_trip(store: Store) -> None:
     ledger = await store.open()
     rows = {str(number): b"%d" % number for number in range(700)}
     large = random.Random(1).randbytes(3 << 20)
@@ -124,17 +124,17 @@ async def test_large_batches_and_large_values_come_back_as_they_were(store: Stor
     assert await (await store.reopen()).load() == {}
 
 
-async def test_deleting_what_is_not_there_changes_nothing(store: Store) -> None:
+async def test_deleting_missing_key_is_a_no_op(store: Store) -> None:
     ledger = await store.open()
     await ledger.commit([Delete("t", "1"), Delete("other", "x")])
     assert await ledger.load() == {}
 
 
-async def test_an_empty_commit_is_fine(store: Store) -> None:
+async def test_empty_commit_succeeds(store: Store) -> None:
     await (await store.open()).commit([])
 
 
-async def test_concurrent_commits_take_effect_in_the_order_of_the_calls(store: Store) -> None:
+async def test_concurrent_commits_apply_in_call_order(store: Store) -> None:
     ledger = await store.open()
 
     async def commit(value: int) -> None:
@@ -150,7 +150,7 @@ async def test_concurrent_commits_take_effect_in_the_order_of_the_calls(store: S
     assert len(content["seen"]) == 200
 
 
-async def test_a_cancelled_caller_leaves_the_others_and_its_own_commit_untouched(store: Store) -> None:
+async def test_cancelled_caller_does_not_abort_any_commit(store: Store) -> None:
     ledger = await store.open()
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -176,7 +176,7 @@ async def test_a_cancelled_caller_leaves_the_others_and_its_own_commit_untouched
     ],
     ids=repr,
 )
-async def test_a_change_no_backend_takes_is_refused_whole_and_the_ledger_stays_usable(
+async def test_invalid_change_rejects_whole_commit_and_ledger_stays_usable(
     store: Store, change: object, reason: str
 ) -> None:
     ledger = await store.open()
@@ -186,7 +186,7 @@ async def test_a_change_no_backend_takes_is_refused_whole_and_the_ledger_stays_u
     await ledger.commit([Put("t", "8", b"good")])
 
 
-async def test_a_closed_ledger_refuses_and_closing_twice_is_fine(store: Store) -> None:
+async def test_closed_ledger_refuses_commits_and_close_is_idempotent(store: Store) -> None:
     ledger = await store.open()
     await ledger.close()
     await ledger.close()
@@ -194,7 +194,7 @@ async def test_a_closed_ledger_refuses_and_closing_twice_is_fine(store: Store) -
         await ledger.commit([Put("t", "1", b"")])
 
 
-async def test_closing_finishes_the_commits_that_wait(store: Store) -> None:
+async def test_close_completes_pending_commits(store: Store) -> None:
     ledger = await store.open()
     async with trio.open_nursery() as nursery:
         for key in range(50):
@@ -205,7 +205,7 @@ async def test_closing_finishes_the_commits_that_wait(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_random_commits_match_a_plain_dictionary(store: Store, seed: int) -> None:
+async def test_random_commits_match_dictionary_model(store: Store, seed: int) -> None:
     rng = random.Random(seed)
     print("seed", seed)
     model: dict[str, dict[str, bytes]] = {}

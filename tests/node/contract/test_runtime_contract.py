@@ -19,7 +19,7 @@ import psutil
 import pytest
 import trio
 
-from node.base.host.cgroups import MoreLimits
+from node.base.host.cgroups import ExtraLimits
 from node.base.host.devices.cdi import Device
 from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.network.bridges import ensure_bridge, remove_interface
@@ -32,21 +32,29 @@ from node.containers.runtime.errors import (
     UnsupportedError,
     UpdateError,
 )
-from node.containers.runtime.factory import lxc_obstacles
-from node.containers.runtime.limits import FurtherLimits
+from node.containers.runtime.factory import lxc_problems
+from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.logs import read_log
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.process import ProcessRuntime
-from node.containers.runtime.protocol import Exit, Whom
+from node.containers.runtime.protocol import Exit, SignalTarget
 from node.containers.runtime.runtime import Runtime
-from node.containers.runtime.spec import ContainerSpec, Feature, FileMounts, Privileges, VolumeMount, reduced, unmet
+from node.containers.runtime.spec import (
+    ContainerSpec,
+    Feature,
+    FileMounts,
+    Privileges,
+    VolumeMount,
+    missing_features,
+    without_unsupported,
+)
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
-from tests.end_to_end.command_line import PATIENCE
+from tests.end_to_end.command_line import TIMEOUT_FACTOR
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 
 BUSYBOX = shutil.which("busybox")
-LXC_MISSING = [*lxc_obstacles(), *([] if BUSYBOX else ["no busybox"])]
+LXC_MISSING = [*lxc_problems(), *([] if BUSYBOX else ["no busybox"])]
 needs_lxc = pytest.mark.skipif(bool(LXC_MISSING), reason="; ".join(LXC_MISSING))
 BACKENDS = [
     "fake",
@@ -66,27 +74,27 @@ class Backend:
     def spec(self, name: str, argv: tuple[str, ...], **changes: Any) -> ContainerSpec:
         return ContainerSpec(name=name, argv=argv, **{**self.base, **changes})
 
-    def _words(self, fake: tuple[str, ...], shell: str) -> tuple[str, ...]:
+    def _command(self, fake: tuple[str, ...], shell: str) -> tuple[str, ...]:
         return fake if self.kind == "fake" else ("/bin/sh", "-c", shell)
 
     def exits(self, code: int) -> tuple[str, ...]:
-        return self._words(("exit", str(code)), f"exit {code}")
+        return self._command(("exit", str(code)), f"exit {code}")
 
     def sleeps(self, seconds: float, code: int = 0) -> tuple[str, ...]:
-        return self._words(("sleep", str(seconds), str(code)), f"sleep {seconds}; exit {code}")
+        return self._command(("sleep", str(seconds), str(code)), f"sleep {seconds}; exit {code}")
 
-    def stubborn(self) -> tuple[str, ...]:
-        return self._words(("stubborn",), "trap '' TERM; echo deaf; while :; do sleep 1; done")
+    def ignores_sigterm(self) -> tuple[str, ...]:
+        return self._command(("stubborn",), "trap '' TERM; echo deaf; while :; do sleep 1; done")
 
     def traps(self, name: str, code: int) -> tuple[str, ...]:
         line = f"trap 'exit {code}' {name}; trap '' TERM; echo deaf; while :; do sleep 0.05; done"
-        return self._words(("traps", name, str(code)), line)
+        return self._command(("traps", name, str(code)), line)
 
-    def tells_umask(self) -> tuple[str, ...]:
-        return self._words(("write", "0022"), "umask")
+    def prints_umask(self) -> tuple[str, ...]:
+        return self._command(("write", "0022"), "umask")
 
     def writes(self, text: str) -> tuple[str, ...]:
-        return self._words(("write", text), f"echo {text}")
+        return self._command(("write", text), f"echo {text}")
 
 
 @pytest.fixture(params=BACKENDS)
@@ -119,43 +127,43 @@ async def backend(
         shutil.rmtree(root)
 
 
-def ids_of(pid: int) -> list[str]:
+def namespace_pids(pid: int) -> list[str]:
     """A process's ids in its namespaces, ours first."""
     status = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(line.split()[1:] for line in status if line.startswith("NSpid:"))
 
 
-async def started(runtime: Runtime, spec: ContainerSpec) -> None:
+async def start_container(runtime: Runtime, spec: ContainerSpec) -> None:
     await runtime.prepare(spec)
     await runtime.start(spec)
 
 
-async def deaf(runtime: Runtime, spec: ContainerSpec) -> None:
+async def start_and_await_output(runtime: Runtime, spec: ContainerSpec) -> None:
     """Started, and no longer listening to SIGTERM."""
-    await started(runtime, spec)
+    await start_container(runtime, spec)
     with trio.fail_after(10):
         while not runtime.read_log(spec.name, "stdout", 0, 10).data:
             await trio.sleep(0.005)
 
 
 async def run(runtime: Runtime, spec: ContainerSpec) -> Exit:
-    await started(runtime, spec)
+    await start_container(runtime, spec)
     with trio.fail_after(20):
         return await runtime.wait(spec.name)
 
 
 @pytest.mark.parametrize("code", [0, 1, 7, 255])
-async def test_the_exit_code_is_the_commands_own(backend: Backend, code: int) -> None:
-    ending = await run(backend.open(), backend.spec("1.1.1", backend.exits(code)))
-    assert (ending.exit_code, ending.signal, ending.error) == (code, None, None)
-    assert ending.started_unix_s is not None
-    assert ending.started_unix_s <= ending.ended_unix_s
+async def test_exit_code_is_passed_through(backend: Backend, code: int) -> None:
+    exit_status = await run(backend.open(), backend.spec("1.1.1", backend.exits(code)))
+    assert (exit_status.exit_code, exit_status.signal, exit_status.error) == (code, None, None)
+    assert exit_status.started_unix_s is not None
+    assert exit_status.started_unix_s <= exit_status.ended_unix_s
 
 
-async def test_others_inside_may_read_what_a_command_writes_though_nobody_may_what_the_agent_does(
+async def test_container_umask_is_independent_of_agent_umask(
     backend: Backend,
 ) -> None:
-    runtime, spec = backend.open(), backend.spec("1.1.1", backend.tells_umask())
+    runtime, spec = backend.open(), backend.spec("1.1.1", backend.prints_umask())
     await runtime.prepare(spec)
     before = os.umask(0o077)
     try:
@@ -166,7 +174,7 @@ async def test_others_inside_may_read_what_a_command_writes_though_nobody_may_wh
     assert runtime.read_log("1.1.1", "stdout", 0, 10).data.strip() == b"0022"
 
 
-async def test_a_command_that_does_not_exist_is_told_by_its_name(backend: Backend) -> None:
+async def test_missing_command_is_named_in_error(backend: Backend) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", ("missing",))
     await runtime.prepare(spec)
@@ -180,7 +188,7 @@ async def test_a_command_that_does_not_exist_is_told_by_its_name(backend: Backen
     assert (await runtime.wait(spec.name)).error is not None
 
 
-async def test_a_host_that_goes_down_ends_its_containers_as_lost_though_it_tells_all_at_once(
+async def test_host_shutdown_marks_containers_lost(
     backend: Backend,
 ) -> None:
     """As systemd-shutdown does: SIGSTOP to all, SIGTERM to all, SIGCONT to all."""
@@ -199,56 +207,56 @@ async def test_a_host_that_goes_down_ends_its_containers_as_lost_though_it_tells
             with suppress(psutil.NoSuchProcess):  # those that go on first may have ended the others
                 process.send_signal(number)
     with trio.fail_after(20):
-        ending = await runtime.wait("1.1.1")
-    assert (ending.exit_code, ending.error) == (None, "its host was shut down")
-    assert ending.started_unix_s is not None
+        exit_status = await runtime.wait("1.1.1")
+    assert (exit_status.exit_code, exit_status.error) == (None, "its host was shut down")
+    assert exit_status.started_unix_s is not None
 
 
-async def test_all_who_wait_get_the_same_exit(backend: Backend) -> None:
+async def test_all_waiters_get_same_exit(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(0.2, 3)))
-    endings: list[Exit] = []
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(0.2, 3)))
+    exit_statuses: list[Exit] = []
 
     async def waiter() -> None:
-        endings.append(await runtime.wait("1.1.1"))
+        exit_statuses.append(await runtime.wait("1.1.1"))
 
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             for _ in range(5):
                 nursery.start_soon(waiter)
-    assert len(set(endings)) == 1
-    assert endings[0].exit_code == 3
+    assert len(set(exit_statuses)) == 1
+    assert exit_statuses[0].exit_code == 3
 
 
 @pytest.mark.parametrize("after_s", [0, 1.5])
-async def test_what_a_command_leaves_behind_ends_with_it(backend: Backend, after_s: float) -> None:
+async def test_background_processes_are_killed_when_command_exits(backend: Backend, after_s: float) -> None:
     if backend.kind == "fake":
         pytest.skip("its commands start nothing")
     line = f"(trap '' TERM HUP; while :; do sleep 1; done) & sleep {after_s}; exit 3"
-    ending = await run(backend.open(), backend.spec("1.1.1", ("/bin/sh", "-c", line)))
-    assert (ending.exit_code, ending.error) == (3, None)
+    exit_status = await run(backend.open(), backend.spec("1.1.1", ("/bin/sh", "-c", line)))
+    assert (exit_status.exit_code, exit_status.error) == (3, None)
 
 
-async def test_a_command_that_was_seen_before_a_new_agent_came_still_ends_all(backend: Backend) -> None:
+async def test_command_exit_stops_container_after_agent_restart(backend: Backend) -> None:
     if backend.kind == "fake":
         pytest.skip("its commands start nothing")
-    await started(backend.open(), backend.spec("1.1.1", ("/bin/sh", "-c", "sleep 600 & sleep 0.5; exit 4")))
+    await start_container(backend.open(), backend.spec("1.1.1", ("/bin/sh", "-c", "sleep 600 & sleep 0.5; exit 4")))
     runtime = backend.open()
     await runtime.recover()
     with trio.fail_after(30):
         assert (await runtime.wait("1.1.1")).exit_code == 4
 
 
-async def test_a_container_that_is_slow_to_end_has_its_commands_exit_code(backend: Backend) -> None:
+async def test_slow_container_teardown_keeps_exit_code(backend: Backend) -> None:
     """As on a host where very many end at once: LXC's init gets no time for seconds."""
     if backend.kind != "lxc":
         pytest.skip("only LXC has an init of its own")
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
-    await started(runtime, backend.spec("1.1.1", ("/bin/sleep", "1")))
+    await start_container(runtime, backend.spec("1.1.1", ("/bin/sleep", "1")))
     lists = [each for path in runtime._cgroups.directories("1.1.1") for each in path.rglob("cgroup.procs")]
     inside = {int(word) for path in lists for word in path.read_text().split()}
-    init = next(pid for pid in inside if ids_of(pid)[1:] == ["1"])
+    init = next(pid for pid in inside if namespace_pids(pid)[1:] == ["1"])
     os.kill(init, signal.SIGSTOP)
     try:
         await trio.sleep(5.0)
@@ -258,10 +266,10 @@ async def test_a_container_that_is_slow_to_end_has_its_commands_exit_code(backen
         assert (await runtime.wait("1.1.1")).exit_code == 0
 
 
-async def test_what_a_command_wrote_is_counted_and_can_outlive_it(backend: Backend, tmp_path: Path) -> None:
+async def test_output_is_counted_and_can_outlive_container(backend: Backend, tmp_path: Path) -> None:
     runtime = backend.open()
-    ending = await run(runtime, backend.spec("1.1.1", backend.writes("hello")))
-    assert ending.written == (6, 0)
+    exit_status = await run(runtime, backend.spec("1.1.1", backend.writes("hello")))
+    assert exit_status.written == (6, 0)
     assert runtime.link_logs("1.1.1", tmp_path) == 6
     await runtime.remove("1.1.1")
     assert read_log(tmp_path, "stdout", 0, 100).data == b"hello\n"
@@ -269,24 +277,24 @@ async def test_what_a_command_wrote_is_counted_and_can_outlive_it(backend: Backe
         runtime.await_reader("1.1.1", "stdout", 0, 1.0)
 
 
-async def test_stop_lets_a_command_end_by_itself(backend: Backend) -> None:
+async def test_stop_terminates_gracefully(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
     with trio.fail_after(10):
         await runtime.stop("1.1.1", grace_s=30)
-        ending = await runtime.wait("1.1.1")
-    assert (ending.exit_code, ending.signal, ending.timed_out) == (143, 15, False)
+        exit_status = await runtime.wait("1.1.1")
+    assert (exit_status.exit_code, exit_status.signal, exit_status.timed_out) == (143, 15, False)
 
 
-async def test_a_stop_reaches_what_is_born_meanwhile(backend: Backend) -> None:
+async def test_stop_reaches_processes_forked_meanwhile(backend: Backend) -> None:
     """Told one after the other, a process had time to start another before its own turn came."""
     if backend.kind != "lxc":
         pytest.skip("a process group is told as one")
-    births = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); [ $i = 20 ] && echo there; sleep 0; done"
-    line = f"({births}; wait) & wait"
+    fork_loop = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); [ $i = 20 ] && echo there; sleep 0; done"
+    line = f"({fork_loop}; wait) & wait"
     runtime = backend.open()
     for name in ("1.1.1", "1.2.1", "1.3.1"):
-        await deaf(runtime, backend.spec(name, ("/bin/sh", "-c", line), pids_max=400))
+        await start_and_await_output(runtime, backend.spec(name, ("/bin/sh", "-c", line), pids_max=400))
         await runtime.stop(name, grace_s=60)
         with trio.fail_after(20):
             assert (await runtime.wait(name)).exit_code == 143
@@ -295,7 +303,7 @@ async def test_a_stop_reaches_what_is_born_meanwhile(backend: Backend) -> None:
 IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGPIPE)
 
 
-async def test_a_command_ignores_and_blocks_no_signal_whatever_the_agent_does(backend: Backend) -> None:
+async def test_command_inherits_no_ignored_or_blocked_signals(backend: Backend) -> None:
     if backend.kind == "fake":
         pytest.skip("its commands get no signals")
     runtime = backend.open()
@@ -312,113 +320,113 @@ async def test_a_command_ignores_and_blocks_no_signal_whatever_the_agent_does(ba
     assert [int(word, 16) & usual for word in words[1::2]] == [0, 0]
 
 
-async def test_a_killed_lxc_execute_is_no_exit_of_the_command(backend: Backend) -> None:
+async def test_killed_lxc_execute_is_an_error_without_exit_code(backend: Backend) -> None:
     if backend.kind != "lxc":
         pytest.skip("only LXC has one")
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
     running = (runtime.log_path("1.1.1", "stdout").parent / "running").read_text().split()
     os.kill(int(running[running.index("child") + 1]), signal.SIGKILL)
     with trio.fail_after(20):
-        ending = await runtime.wait("1.1.1")
-    assert (ending.exit_code, ending.signal) == (None, None)
-    assert ending.started_unix_s
-    assert "lxc-execute was killed by signal 9" in (ending.error or "")
+        exit_status = await runtime.wait("1.1.1")
+    assert (exit_status.exit_code, exit_status.signal) == (None, None)
+    assert exit_status.started_unix_s
+    assert "lxc-execute was killed by signal 9" in (exit_status.error or "")
 
 
-async def test_stop_kills_what_does_not_listen_after_the_grace(backend: Backend) -> None:
+async def test_stop_kills_after_grace_period(backend: Backend) -> None:
     runtime = backend.open()
-    await deaf(runtime, backend.spec("1.1.1", backend.stubborn()))
+    await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
     with trio.fail_after(20):
         await runtime.stop("1.1.1", grace_s=0.3)
         with trio.move_on_after(0.1) as too_early:
             await runtime.wait("1.1.1")
-        ending = await runtime.wait("1.1.1")
+        exit_status = await runtime.wait("1.1.1")
     assert too_early.cancelled_caught
-    assert (ending.exit_code, ending.signal) == (137, 9)
+    assert (exit_status.exit_code, exit_status.signal) == (137, 9)
 
 
 @pytest.mark.parametrize("name", ["USR1", "QUIT", "WINCH"])
-async def test_stop_tells_by_the_signal_that_was_asked_for(backend: Backend, name: str) -> None:
+async def test_stop_uses_configured_signal(backend: Backend, name: str) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.traps(name, 7), stop_signal=name, stop_grace_s=60.0)
-    await (started if backend.kind == "fake" else deaf)(runtime, spec)
+    await (start_container if backend.kind == "fake" else start_and_await_output)(runtime, spec)
     await runtime.stop("1.1.1", 60)
     with trio.fail_after(30):
         assert (await runtime.wait("1.1.1")).exit_code == 7
 
 
-async def test_the_time_limit_tells_by_that_signal_too(backend: Backend) -> None:
+async def test_time_limit_uses_configured_stop_signal(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("INT", 9), stop_signal="INT", stop_grace_s=60.0, time_limit_s=1.0)
-    ending = await run(backend.open(), spec)
-    assert (ending.exit_code, ending.timed_out) == (9, True)
+    exit_status = await run(backend.open(), spec)
+    assert (exit_status.exit_code, exit_status.timed_out) == (9, True)
 
 
-async def test_a_warning_comes_before_the_time_limit(backend: Backend) -> None:
+async def test_warning_signal_precedes_time_limit(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("USR2", 5), time_limit_s=600.0, warn_signal="USR2", warn_s=599.0)
-    ending = await run(backend.open(), spec)
-    assert (ending.exit_code, ending.timed_out) == (5, False)
+    exit_status = await run(backend.open(), spec)
+    assert (exit_status.exit_code, exit_status.timed_out) == (5, False)
 
 
-async def test_a_warning_longer_than_the_limit_comes_at_once(backend: Backend) -> None:
+async def test_warning_lead_longer_than_time_limit_fires_immediately(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=60.0, warn_signal="USR1", warn_s=120.0)
     if backend.kind != "fake":  # it may come before the shell has set its trap, and then ends it
         spec = replace(spec, argv=("/bin/sh", "-c", "while :; do sleep 0.05; done"))
-    ending = await run(backend.open(), spec)
-    assert ending.timed_out is False
-    assert ending.exit_code in (5, 128 + signal.SIGUSR1)
+    exit_status = await run(backend.open(), spec)
+    assert exit_status.timed_out is False
+    assert exit_status.exit_code in (5, 128 + signal.SIGUSR1)
 
 
 @pytest.mark.parametrize(("alone", "output"), [(False, b"child\nparent\n"), (True, b"parent\n")])
-async def test_a_warning_may_be_for_the_command_alone(backend: Backend, alone: bool, output: bytes) -> None:
+async def test_warning_can_target_only_main_process(backend: Backend, alone: bool, output: bytes) -> None:
     if backend.kind == "fake":
         pytest.skip("its commands start nothing")
     child = "trap 'echo child; exit' USR1; while :; do sleep 0.05; done"
     line = f"sh -c \"{child}\" & trap 'sleep 0.3; echo parent; exit 3' USR1; while :; do sleep 0.05; done"
     runtime = backend.open()
     warning = {"time_limit_s": 100.0, "warn_signal": "USR1", "warn_s": 99.0, "warn_alone": alone}
-    ending = await run(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line), **warning))
-    assert (ending.exit_code, ending.timed_out) == (3, False)
+    exit_status = await run(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line), **warning))
+    assert (exit_status.exit_code, exit_status.timed_out) == (3, False)
     assert runtime.read_log("1.1.1", "stdout", 0, 100).data == output
 
 
 STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > /tmp/srun; chmod +x /tmp/srun"""
 
 
-async def test_a_signal_reaches_whom_it_is_meant_for(backend: Backend) -> None:
+async def test_signal_reaches_selected_processes(backend: Backend) -> None:
     """What runs below an `srun` is a step; without one all that the command started is."""
     if not backend.kind.startswith("lxc"):
         pytest.skip("whose processes can't be told apart")
     runtime, loop = backend.open(), "while :; do sleep 0.05; done"
     child = f"sh -c \"trap 'echo child' USR1; {loop}\" &"
     step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop}\" &"
-    await deaf(
+    await start_and_await_output(
         runtime, backend.spec("1.1.1", ("/bin/sh", "-c", f"{STEP}; trap 'echo main' USR1; {child} {step} {loop}"))
     )
 
-    async def told(whom: Whom) -> list[bytes]:
+    async def signal_and_read(whom: SignalTarget) -> list[bytes]:
         size = runtime.read_log("1.1.1", "stdout", 0, 100).size
         await runtime.signal("1.1.1", "USR1", whom)
         await trio.sleep(0.5)
         return sorted(runtime.read_log("1.1.1", "stdout", size, 100).data.split())
 
-    assert await told("steps") == [b"step"]
-    assert await told("steps") == [b"child"]
-    assert await told("command") == [b"main"]
-    assert await told("all") == [b"child", b"main"]
+    assert await signal_and_read("steps") == [b"step"]
+    assert await signal_and_read("steps") == [b"child"]
+    assert await signal_and_read("command") == [b"main"]
+    assert await signal_and_read("all") == [b"child", b"main"]
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
     with pytest.raises(ContainerError, match="it does not run"):
         await runtime.signal("1.1.1", "USR1", "all")
 
 
-async def test_a_frozen_container_is_warned_when_it_goes_on(backend: Backend) -> None:
+async def test_frozen_container_gets_warning_after_thaw(backend: Backend) -> None:
     runtime = backend.open()
     if backend.kind == "fake" or "freeze" not in runtime.features:
         pytest.skip("nothing to freeze")
     spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=598.8)
-    await deaf(runtime, spec)
+    await start_and_await_output(runtime, spec)
     await runtime.freeze("1.1.1")
     await trio.sleep(1.5)
     assert runtime.is_frozen("1.1.1")
@@ -427,65 +435,65 @@ async def test_a_frozen_container_is_warned_when_it_goes_on(backend: Backend) ->
         assert (await runtime.wait("1.1.1")).exit_code == 5
 
 
-async def test_kill_waits_for_nobody(backend: Backend) -> None:
+async def test_kill_is_immediate(backend: Backend) -> None:
     runtime = backend.open()
-    await deaf(runtime, backend.spec("1.1.1", backend.stubborn()))
+    await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
     with trio.fail_after(10):
         await runtime.kill("1.1.1")
         assert (await runtime.wait("1.1.1")).exit_code == 137
 
 
-async def test_a_second_stop_may_shorten_the_grace(backend: Backend) -> None:
+async def test_kill_cuts_grace_period_short(backend: Backend) -> None:
     runtime = backend.open()
-    await deaf(runtime, backend.spec("1.1.1", backend.stubborn()))
+    await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
     with trio.fail_after(10):
         await runtime.stop("1.1.1", grace_s=60)
         await runtime.kill("1.1.1")
         assert (await runtime.wait("1.1.1")).exit_code == 137
 
 
-async def test_stopping_what_has_ended_changes_nothing(backend: Backend) -> None:
+async def test_stopping_exited_container_is_a_no_op(backend: Backend) -> None:
     runtime = backend.open()
-    ending = await run(runtime, backend.spec("1.1.1", backend.exits(4)))
+    exit_status = await run(runtime, backend.spec("1.1.1", backend.exits(4)))
     await runtime.stop("1.1.1", 1)
     await runtime.kill("1.1.1")
-    assert await runtime.wait("1.1.1") == ending
+    assert await runtime.wait("1.1.1") == exit_status
 
 
-async def test_the_time_limit_ends_it_and_says_so(backend: Backend) -> None:
+async def test_time_limit_stops_container_and_sets_timed_out(backend: Backend) -> None:
     runtime = backend.open()
-    ending = await run(runtime, backend.spec("1.1.1", backend.sleeps(60), time_limit_s=0.3))
-    assert ending.timed_out
-    assert ending.exit_code == 143
+    exit_status = await run(runtime, backend.spec("1.1.1", backend.sleeps(60), time_limit_s=0.3))
+    assert exit_status.timed_out
+    assert exit_status.exit_code == 143
 
 
-async def test_after_the_time_limit_a_grace_then_death(backend: Backend) -> None:
-    spec = backend.spec("1.1.1", backend.stubborn(), time_limit_s=0.5, stop_grace_s=0.2)
-    ending = await run(backend.open(), spec)
-    assert ending.timed_out
-    assert ending.exit_code == 137
+async def test_time_limit_kills_after_grace_period(backend: Backend) -> None:
+    spec = backend.spec("1.1.1", backend.ignores_sigterm(), time_limit_s=0.5, stop_grace_s=0.2)
+    exit_status = await run(backend.open(), spec)
+    assert exit_status.timed_out
+    assert exit_status.exit_code == 137
 
 
-async def test_a_lease_that_is_not_renewed_ends_it(backend: Backend) -> None:
+async def test_expired_lease_stops_container(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
     await runtime.set_lease("1.1.1", 0.3)
     with trio.fail_after(10):
-        ending = await runtime.wait("1.1.1")
-    assert ending.lease_expired
-    assert not ending.timed_out
+        exit_status = await runtime.wait("1.1.1")
+    assert exit_status.lease_expired
+    assert not exit_status.timed_out
 
 
-async def test_a_renewed_lease_keeps_it_running(backend: Backend) -> None:
+async def test_renewed_lease_keeps_container_running(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(1.0, 5)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(1.0, 5)))
     for _ in range(6):
         await runtime.set_lease("1.1.1", 0.5)
         await trio.sleep(0.1)
     await runtime.set_lease("1.1.1", 60)
     with trio.fail_after(10):
-        ending = await runtime.wait("1.1.1")
-    assert (ending.exit_code, ending.lease_expired) == (5, False)
+        exit_status = await runtime.wait("1.1.1")
+    assert (exit_status.exit_code, exit_status.lease_expired) == (5, False)
 
 
 async def test_output_is_read_by_offset(backend: Backend) -> None:
@@ -498,19 +506,19 @@ async def test_output_is_read_by_offset(backend: Backend) -> None:
     assert runtime.read_log("1.1.1", "stderr", 0, 100).data == b""
 
 
-async def test_a_new_agent_takes_over_what_runs(backend: Backend) -> None:
+async def test_new_agent_adopts_running_container(backend: Backend) -> None:
     former = backend.open()
-    spec = backend.spec("1.1.1", backend.sleeps(1.5 * PATIENCE, 9), labels=(("owner", "ana"),))
-    await started(former, spec)
+    spec = backend.spec("1.1.1", backend.sleeps(1.5 * TIMEOUT_FACTOR, 9), labels=(("owner", "ana"),))
+    await start_container(former, spec)
     runtime = backend.open()
     (container,) = await runtime.recover()
     assert (container.name, container.running, container.exit, container.spec) == ("1.1.1", True, None, spec)
     assert "1.1.1" in runtime.usage()
-    with trio.fail_after(10 * PATIENCE):
+    with trio.fail_after(10 * TIMEOUT_FACTOR):
         assert (await runtime.wait("1.1.1")).exit_code == 9
 
 
-async def test_a_new_agent_learns_what_ended_while_nobody_watched(backend: Backend) -> None:
+async def test_new_agent_recovers_exit_of_unwatched_container(backend: Backend) -> None:
     former = backend.open()
     await run(former, backend.spec("1.1.1", backend.exits(6)))
     (container,) = await backend.open().recover()
@@ -519,7 +527,7 @@ async def test_a_new_agent_learns_what_ended_while_nobody_watched(backend: Backe
     assert container.exit.exit_code == 6
 
 
-async def test_what_was_never_started_is_told_as_ended_with_a_reason(backend: Backend) -> None:
+async def test_never_started_container_is_recovered_as_exited_with_error(backend: Backend) -> None:
     await backend.open().prepare(backend.spec("1.1.1", backend.sleeps(60)))
     runtime = backend.open()
     (container,) = await runtime.recover()
@@ -530,9 +538,9 @@ async def test_what_was_never_started_is_told_as_ended_with_a_reason(backend: Ba
     assert await runtime.wait("1.1.1") == container.exit
 
 
-async def test_removing_ends_it_and_forgets_it(backend: Backend) -> None:
+async def test_remove_kills_and_forgets_container(backend: Backend) -> None:
     runtime = backend.open()
-    await deaf(runtime, backend.spec("1.1.1", backend.stubborn()))
+    await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
     with trio.fail_after(10):
         await runtime.remove("1.1.1")
     await runtime.remove("1.1.1")
@@ -547,7 +555,7 @@ async def test_removing_ends_it_and_forgets_it(backend: Backend) -> None:
         runtime.read_log("1.1.1", "stdout", 0, 1)
 
 
-async def test_what_was_reserved_first_runs_as_if_it_had_not_been(backend: Backend) -> None:
+async def test_reserved_container_runs_normally(backend: Backend) -> None:
     runtime, spec = backend.open(), backend.spec("1.1.1", backend.exits(5))
     await runtime.reserve(spec)
     assert (await run(runtime, spec)).exit_code == 5
@@ -556,7 +564,7 @@ async def test_what_was_reserved_first_runs_as_if_it_had_not_been(backend: Backe
     assert (await run(runtime, spec)).exit_code == 5
 
 
-async def test_removing_takes_back_what_was_only_reserved(backend: Backend) -> None:
+async def test_remove_releases_reservation(backend: Backend) -> None:
     runtime, spec = backend.open(), backend.spec("1.1.1", backend.exits(5))
     await runtime.reserve(spec)
     await runtime.remove(spec.name)
@@ -564,18 +572,18 @@ async def test_removing_takes_back_what_was_only_reserved(backend: Backend) -> N
     assert (await run(runtime, spec)).exit_code == 5
 
 
-async def test_a_name_in_use_is_refused_and_its_holder_unharmed(backend: Backend) -> None:
+async def test_duplicate_name_is_refused_without_harming_existing_container(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(0.3, 2)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(0.3, 2)))
     with pytest.raises(SpecError, match="name"):
         await runtime.prepare(backend.spec("1.1.1", backend.exits(0)))
     with trio.fail_after(10):
         assert (await runtime.wait("1.1.1")).exit_code == 2
 
 
-async def test_usage_names_the_running_alone(backend: Backend) -> None:
+async def test_usage_lists_only_running_containers(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
     await run(runtime, backend.spec("1.1.2", backend.exits(0)))
     await runtime.prepare(backend.spec("1.1.3", backend.exits(0)))
     usage = runtime.usage()
@@ -583,26 +591,26 @@ async def test_usage_names_the_running_alone(backend: Backend) -> None:
     assert usage["1.1.1"].pids >= 1
 
 
-async def test_many_run_at_once(backend: Backend) -> None:
+async def test_many_containers_run_concurrently(backend: Backend) -> None:
     runtime = backend.open()
-    endings: dict[str, int | None] = {}
+    exit_statuses: dict[str, int | None] = {}
 
-    async def one(number: int) -> None:
+    async def run_one(number: int) -> None:
         name = f"1.{number}.1"
-        ending = await run(runtime, backend.spec(name, backend.exits(number)))
-        endings[name] = ending.exit_code
+        exit_status = await run(runtime, backend.spec(name, backend.exits(number)))
+        exit_statuses[name] = exit_status.exit_code
         await runtime.remove(name)
 
     async with trio.open_nursery() as nursery:
         for number in range(12):
-            nursery.start_soon(one, number)
-    assert endings == {f"1.{number}.1": number for number in range(12)}
+            nursery.start_soon(run_one, number)
+    assert exit_statuses == {f"1.{number}.1": number for number in range(12)}
 
 
-async def test_what_a_runtime_cannot_do_it_refuses_by_name(backend: Backend) -> None:
+async def test_unsupported_features_are_refused_by_name(backend: Backend) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0), memory_bytes=1 << 20, hostname="here", user_base=300_000)
-    missing = unmet(spec, runtime.features)
+    missing = missing_features(spec, runtime.features)
     if not missing:
         return
     with pytest.raises(UnsupportedError) as caught:
@@ -631,12 +639,12 @@ async def test_what_a_runtime_cannot_do_it_refuses_by_name(backend: Backend) -> 
     ],
     ids=lambda wish: str(next(iter(wish.values())))[:40],
 )
-async def test_files_and_privileges_are_given_or_refused_by_name_and_never_left_out(
+async def test_mounts_and_privileges_are_applied_or_refused_but_never_ignored(
     backend: Backend, wish: dict[str, Any]
 ) -> None:
     runtime = backend.open()
-    spec = reduced(backend.spec("1.1.1", backend.exits(7), **wish), runtime.features)
-    missing = unmet(spec, runtime.features)
+    spec = without_unsupported(backend.spec("1.1.1", backend.exits(7), **wish), runtime.features)
+    missing = missing_features(spec, runtime.features)
     if not missing:
         assert (await run(runtime, spec)).exit_code == 7
         return
@@ -646,14 +654,14 @@ async def test_files_and_privileges_are_given_or_refused_by_name_and_never_left_
     assert await runtime.recover() == []
 
 
-async def test_limits_change_while_it_runs_and_the_next_agent_knows_them(backend: Backend) -> None:
+async def test_updated_limits_survive_agent_restart(backend: Backend) -> None:
     runtime = backend.open()
     before = backend.spec("1.1.1", backend.sleeps(60), memory_bytes=64 << 20, pids_max=20)
-    if unmet(before, runtime.features):
-        before = reduced(before, runtime.features)
-    await started(runtime, before)
+    if missing_features(before, runtime.features):
+        before = without_unsupported(before, runtime.features)
+    await start_container(runtime, before)
     after = replace(before, memory_bytes=96 << 20, pids_max=30)
-    missing = unmet(after, runtime.features)
+    missing = missing_features(after, runtime.features)
     if missing:
         with pytest.raises(UnsupportedError) as caught:
             await runtime.update(after)
@@ -665,7 +673,7 @@ async def test_limits_change_while_it_runs_and_the_next_agent_knows_them(backend
 
 
 @pytest.mark.parametrize(("before_s", "after_s", "code"), [(None, 0.5, 143), (2.0, None, 0), (600.0, 60.5, 5)])
-async def test_another_time_limit_holds_without_the_agent_and_moves_the_warning(
+async def test_updated_time_limit_applies_without_agent_and_moves_warning(
     backend: Backend, before_s: float | None, after_s: float | None, code: int
 ) -> None:
     if backend.kind == "fake":
@@ -673,21 +681,21 @@ async def test_another_time_limit_holds_without_the_agent_and_moves_the_warning(
     command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(60 if code else 2.5)
     spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
     runtime = backend.open()
-    await started(runtime, spec)
+    await start_container(runtime, spec)
     await runtime.update(replace(spec, time_limit_s=after_s))
     later = backend.open()
     (container,) = await later.recover()
-    ending = await later.wait(spec.name)
-    assert (container.spec.time_limit_s, ending.exit_code, ending.timed_out) == (after_s, code, code == 143)
+    exit_status = await later.wait(spec.name)
+    assert (container.spec.time_limit_s, exit_status.exit_code, exit_status.timed_out) == (after_s, code, code == 143)
 
 
-async def test_a_time_limit_that_its_supervisor_does_not_take_is_taken_back(
+async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with one of an earlier release."""
     if backend.kind == "fake":
         pytest.skip("it has no supervisor")
-    monkeypatch.setattr("node.containers.runtime.runtime.ORDER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("node.containers.runtime.runtime.DIRECTIVE_TIMEOUT_S", 0.1)
     runtime, spec = backend.open(), backend.spec("1.1.1", backend.sleeps(1), time_limit_s=600.0)
     await runtime.prepare(spec)
     supervisor = await runtime.start(spec)
@@ -698,13 +706,13 @@ async def test_a_time_limit_that_its_supervisor_does_not_take_is_taken_back(
         assert [each.spec for each in await backend.open().recover()] == [spec]
     finally:
         os.kill(supervisor, signal.SIGCONT)
-    ending = await runtime.wait(spec.name)
-    assert (ending.exit_code, ending.timed_out) == (0, False)
+    exit_status = await runtime.wait(spec.name)
+    assert (exit_status.exit_code, exit_status.timed_out) == (0, False)
 
 
-async def test_of_all_that_is_inside_the_command_alone_shows_that_it_runs(backend: Backend) -> None:
+async def test_command_processes_lists_only_the_command(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", ("sleep", "60")))
+    await start_container(runtime, backend.spec("1.1.1", ("sleep", "60")))
     with trio.fail_after(30):
         while not runtime.command_processes("1.1.1"):
             await trio.sleep(0.01)
@@ -714,7 +722,7 @@ async def test_of_all_that_is_inside_the_command_alone_shows_that_it_runs(backen
     assert not runtime.command_processes("1.1.1")
 
 
-async def test_what_has_ended_or_never_was_keeps_its_limits(backend: Backend) -> None:
+async def test_updating_exited_or_unknown_container_fails(backend: Backend) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0))
     await run(runtime, spec)
@@ -727,13 +735,13 @@ async def test_what_has_ended_or_never_was_keeps_its_limits(backend: Backend) ->
 @pytest.mark.parametrize(
     ("feature", "limits"),
     [
-        ("limits", FurtherLimits(groups=MoreLimits(cpu_period_us=50_000))),
-        ("rlimits", FurtherLimits(rlimits=(Rlimit(name="core", soft=0),))),
-        ("devices", FurtherLimits(devices=(Device(Path("/dev/null"), "c 1:3 rw"),))),
+        ("limits", AdditionalLimits(groups=ExtraLimits(cpu_period_us=50_000))),
+        ("rlimits", AdditionalLimits(rlimits=(Rlimit(name="core", soft=0),))),
+        ("devices", AdditionalLimits(devices=(Device(Path("/dev/null"), "c 1:3 rw"),))),
     ],
 )
-async def test_further_limits_are_held_or_refused_by_name(
-    backend: Backend, feature: Feature, limits: FurtherLimits
+async def test_additional_limits_are_applied_or_refused_by_name(
+    backend: Backend, feature: Feature, limits: AdditionalLimits
 ) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0), limits=limits)
@@ -744,16 +752,16 @@ async def test_further_limits_are_held_or_refused_by_name(
         await runtime.prepare(spec)
 
 
-async def test_waiting_for_what_was_not_started_is_an_error_and_no_hang(backend: Backend) -> None:
+async def test_waiting_for_unstarted_container_raises(backend: Backend) -> None:
     runtime = backend.open()
     await runtime.prepare(backend.spec("1.1.1", backend.exits(0)))
     with pytest.raises(UnknownContainerError), trio.fail_after(5):
         await runtime.wait("1.1.1")
 
 
-async def test_a_frozen_container_stands_still_and_goes_on(backend: Backend) -> None:
+async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "freeze" not in runtime.features:
         with pytest.raises(UnsupportedError, match="freeze"):
             await runtime.freeze("1.1.1")
@@ -768,11 +776,11 @@ async def test_a_frozen_container_stands_still_and_goes_on(backend: Backend) -> 
 
 
 @pytest.mark.parametrize("grace_s", [60.0, 0.0])
-async def test_a_frozen_container_can_be_ended(backend: Backend, grace_s: float) -> None:
+async def test_frozen_container_can_be_stopped(backend: Backend, grace_s: float) -> None:
     runtime = backend.open()
     if "freeze" not in runtime.features:
         return
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     await runtime.freeze("1.1.1")
     await runtime.stop("1.1.1", grace_s)
     with trio.fail_after(20):
@@ -780,25 +788,25 @@ async def test_a_frozen_container_can_be_ended(backend: Backend, grace_s: float)
     assert not runtime.is_frozen("1.1.1")
 
 
-async def test_what_does_not_run_is_neither_frozen_nor_entered(backend: Backend) -> None:
+async def test_exited_container_cannot_be_frozen_or_entered(backend: Backend) -> None:
     runtime = backend.open()
     await run(runtime, backend.spec("1.1.1", backend.exits(0)))
     for attempt in (runtime.freeze, runtime.thaw):
         with pytest.raises(ContainerError):
             await attempt("1.1.1")
     with pytest.raises(ContainerError):
-        runtime.entrance("1.1.1")
+        runtime.attach_command("1.1.1")
     assert not runtime.is_frozen("never.1.1")
 
 
-async def test_a_command_inside_has_its_own_exit_code_and_output(backend: Backend) -> None:
+async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "enter" not in runtime.features:
         with pytest.raises(UnsupportedError, match="enter"):
-            runtime.entrance("1.1.1")
+            runtime.attach_command("1.1.1")
         return
-    entrance = runtime.entrance("1.1.1")
+    entrance = runtime.attach_command("1.1.1")
     words = [*entrance.command, "/bin/sh", "-c", "cat; exit 7"]
     done = await trio.run_process(words, stdin=b"hello", capture_stdout=True, check=False)
     assert (done.returncode, done.stdout) == (7, b"hello")
@@ -806,15 +814,15 @@ async def test_a_command_inside_has_its_own_exit_code_and_output(backend: Backen
 
 async def test_files_are_copied_in_and_out(backend: Backend, tmp_path: Path) -> None:
     runtime = backend.open()
-    await started(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "enter" not in runtime.features:
         return
     (tmp_path / "word").write_text("hello")
-    place = str(tmp_path / "placed") if backend.kind == "fake" else "/placed"
+    destination = str(tmp_path / "placed") if backend.kind == "fake" else "/placed"
     tar = subprocess.run(["tar", "-C", str(tmp_path), "-c", "word"], capture_output=True, check=True).stdout
-    files = runtime.entrance("1.1.1").files
-    await trio.run_process([*files, "put", place], stdin=tar)
-    done = await trio.run_process([*files, "get", place], capture_stdout=True)
+    files = runtime.attach_command("1.1.1").files
+    await trio.run_process([*files, "put", destination], stdin=tar)
+    done = await trio.run_process([*files, "get", destination], capture_stdout=True)
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
         assert archive.getnames() == ["placed"]
         content = archive.extractfile("placed")
@@ -825,25 +833,27 @@ async def test_files_are_copied_in_and_out(backend: Backend, tmp_path: Path) -> 
     assert b"/no/such: No such file" in missing.stderr
 
 
-async def test_containers_of_a_group_are_in_one_network_as_long_as_one_of_them_lives(
+async def test_group_shares_network_until_last_container_is_removed(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first one ends, the agent dies in between, and the network stays as it was; the last one takes it along."""
-    (folder := tmp_path / "gone").mkdir()
-    monkeypatch.chdir(folder)
-    folder.rmdir()  # where somebody had started the agent
+    (directory := tmp_path / "gone").mkdir()
+    monkeypatch.chdir(directory)
+    directory.rmdir()  # where somebody had started the agent
     bridge = f"ffg{os.getpid()}"
     network = NetworkSpec(bridge=bridge, address="10.93.9.2/24", rate_in=1_000_000, group="1.0.1.net")
     serve = (f"echo heard | nc -l -p 9{each}" for each in (1, 2))
-    ask = "n=0; until nc -w 5 127.0.0.1 9{} </dev/null 2>/dev/null || [ $((n += 1)) -gt 100 ]; do sleep 0.1; done"
+    connect_command = (
+        "n=0; until nc -w 5 127.0.0.1 9{} </dev/null 2>/dev/null || [ $((n += 1)) -gt 100 ]; do sleep 0.1; done"
+    )
     first, second = (
         backend.spec(
-            f"1.{index}.1", backend._words(("sleep", "60"), f"{line} & sleep 60"), network=network, user_base=300_000
+            f"1.{index}.1", backend._command(("sleep", "60"), f"{line} & sleep 60"), network=network, user_base=300_000
         )
         for index, line in enumerate(serve)
     )
     runtime = backend.open()
-    if missing := unmet(first, runtime.features):
+    if missing := missing_features(first, runtime.features):
         assert "network" in missing
         with pytest.raises(UnsupportedError, match="network"):
             await runtime.prepare(first)
@@ -852,15 +862,15 @@ async def test_containers_of_a_group_are_in_one_network_as_long_as_one_of_them_l
         return
     ensure_bridge(bridge, "10.93.9.1/24")
     try:
-        await started(runtime, first)
+        await start_container(runtime, first)
         runtime = backend.open()
         assert [container.running for container in await runtime.recover()] == [True]
-        await started(runtime, second)
-        assert await inside(runtime, second.name, ask.format(1)) == "heard"
+        await start_container(runtime, second)
+        assert await inside(runtime, second.name, connect_command.format(1)) == "heard"
         assert len(list(Path(f"/sys/class/net/{bridge}/brif").iterdir())) == 1
         await runtime.remove(first.name)
         assert "10.93.9.2" in await inside(runtime, second.name, "ip -4 -o address show dev eth0")
-        third = backend.spec("1.2.1", ("/bin/sh", "-c", ask.format(2)), network=network)
+        third = backend.spec("1.2.1", ("/bin/sh", "-c", connect_command.format(2)), network=network)
         await run(runtime, third)
         assert runtime.read_log(third.name, "stdout", 0, 100).data == b"heard\n"
         for each in (second, third):
@@ -872,6 +882,6 @@ async def test_containers_of_a_group_are_in_one_network_as_long_as_one_of_them_l
 
 async def inside(runtime: Runtime, name: str, line: str) -> str:
     """What a shell line says inside a container that runs."""
-    command = [*runtime.entrance(name).command, "/bin/sh", "-c", line]
+    command = [*runtime.attach_command(name).command, "/bin/sh", "-c", line]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     return (done.stdout + done.stderr).decode().strip()

@@ -46,7 +46,7 @@ def home_of(node: Node, *, image_required: bool = False) -> HomeService:
     return home
 
 
-async def test_a_job_remembers_the_image_its_name_meant_when_it_was_taken(autojump_clock: trio.abc.Clock) -> None:
+async def test_image_name_is_resolved_to_digest_at_submission(autojump_clock: trio.abc.Clock) -> None:
     async with running(CountingLedger()) as node:
         await home_of(node).submit("ann", msgspec.structs.replace(SPEC, image="busybox"))
         await trio.sleep(5)
@@ -55,7 +55,7 @@ async def test_a_job_remembers_the_image_its_name_meant_when_it_was_taken(autoju
         assert start.allocation.spec.image_digest == DIGEST
 
 
-async def test_the_images_stop_signal_is_the_default_of_its_jobs(autojump_clock: trio.abc.Clock) -> None:
+async def test_job_stop_signal_defaults_to_image_stop_signal(autojump_clock: trio.abc.Clock) -> None:
     async with running(CountingLedger()) as node:
         home = home_of(node)
         of_image = msgspec.structs.replace(SPEC, image="busybox")
@@ -64,7 +64,7 @@ async def test_the_images_stop_signal_is_the_default_of_its_jobs(autojump_clock:
         assert [home.machine.job(each).spec.life.stop_signal for each in ids] == ["", "QUIT", "TERM"]
 
 
-async def test_a_job_without_a_known_image_is_refused_and_nothing_is_kept(autojump_clock: trio.abc.Clock) -> None:
+async def test_job_without_known_image_is_rejected_and_not_stored(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger()
     async with running(ledger) as node:
         home = home_of(node, image_required=True)
@@ -76,7 +76,7 @@ async def test_a_job_without_a_known_image_is_refused_and_nothing_is_kept(autoju
         assert "jobs" not in ledger.durable
 
 
-async def test_a_full_disk_takes_nothing_new_and_answers_who_asks_again_for_what_it_took(
+async def test_full_disk_rejects_new_jobs_but_accepts_idempotent_retries(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running(CountingLedger()) as node:
@@ -95,7 +95,7 @@ async def test_a_full_disk_takes_nothing_new_and_answers_who_asks_again_for_what
                 await new
 
 
-async def test_those_who_wait_are_woken_when_the_job_ends_and_leave_nothing_behind(
+async def test_waiters_are_woken_and_cleaned_up_when_job_finishes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running(CountingLedger()) as node:
@@ -122,15 +122,15 @@ async def test_those_who_wait_are_woken_when_the_job_ends_and_leave_nothing_behi
         assert home._waiting == {}
 
 
-async def test_a_wait_that_runs_out_or_has_no_job_ends_and_leaves_nothing_once_the_job_changes(
+async def test_timed_out_or_invalid_wait_is_cleaned_up_when_job_changes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running(CountingLedger()) as node:
         home = home_of(node)
         job_id = await home.submit("ann", SPEC)
-        began_s = trio.current_time()
+        start_s = trio.current_time()
         await home.wait(job_id, 7.0)
-        assert trio.current_time() == pytest.approx(began_s + 7.0)
+        assert trio.current_time() == pytest.approx(start_s + 7.0)
         with pytest.raises(UnknownJob):
             await home.wait(999_001, 7.0)
         home.changed(job_id)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.driver.load_history import GOSSIP_KEY, LoadWatch
+from node.driver.load_history import GOSSIP_KEY, LoadHistory
 from node.driver.trends import SPANS, Load, Trend
 from scheduler.model.job import ArrayRange
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
@@ -19,7 +19,7 @@ from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 AT_S = 1_800_000_000.0
 
 
-def test_a_step_sums_up_its_samples_and_the_next_begins_anew() -> None:
+def test_step_sums_its_samples_and_next_step_starts_empty() -> None:
     trend = Trend()
     for second, used in ((0, 100), (15, 300), (60, 500)):
         trend.add(AT_S + second, Load(nodes=1, used_cpu_milli=used, ended=2))
@@ -30,7 +30,7 @@ def test_a_step_sums_up_its_samples_and_the_next_begins_anew() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(-90_000, 90_000), st.integers(0, 9)), max_size=60))
-def test_whatever_the_clock_does_steps_are_in_order_bounded_and_of_the_past(moves: list[tuple[int, int]]) -> None:
+def test_steps_stay_ordered_bounded_and_in_the_past_despite_clock_jumps(moves: list[tuple[int, int]]) -> None:
     trend, now_s = Trend(), AT_S
     for move_s, ended in moves:
         now_s += move_s
@@ -43,35 +43,35 @@ def test_whatever_the_clock_does_steps_are_in_order_bounded_and_of_the_past(move
     assert Trend(trend.dump()).dump() == trend.dump()
 
 
-def test_a_week_of_samples_stays_small() -> None:
+def test_week_of_samples_stays_small() -> None:
     trend = Trend()
     for minute in range(0, 8 * 1440, 5):
         trend.add(AT_S + 60 * minute, Load(*[1 << 40] * 12))
-    kept = trend.dump()
-    assert {name: len(steps) for name, steps in kept.items()} == {"hours": 180, "day": 96, "week": 168}
-    assert sum(len(step) for steps in kept.values() for step in steps) < 60_000
+    dumped = trend.dump()
+    assert {name: len(steps) for name, steps in dumped.items()} == {"hours": 180, "day": 96, "week": 168}
+    assert sum(len(step) for steps in dumped.values() for step in steps) < 60_000
 
 
-class Heard:
+class SharedGossip:
     """What all nodes say by gossip, heard by all at once."""
 
     def __init__(self) -> None:
-        self.said: dict[str, dict[str, bytes]] = defaultdict(dict)
+        self.states: dict[str, dict[str, bytes]] = defaultdict(dict)
 
-    def of(self, name: str) -> Voice:
-        return Voice(self, name)
+    def of(self, name: str) -> NodeGossip:
+        return NodeGossip(self, name)
 
 
-class Voice:
-    def __init__(self, heard: Heard, name: str) -> None:
-        self._heard, self._name = heard, name
+class NodeGossip:
+    def __init__(self, gossip: SharedGossip, name: str) -> None:
+        self._gossip, self._name = gossip, name
 
     def set_state(self, key: str, value: bytes | None, often: bool = False) -> None:
         assert value is not None
-        self._heard.said[self._name][key] = value
+        self._gossip.states[self._name][key] = value
 
     def state_of(self, name: str) -> Mapping[str, bytes]:
-        return self._heard.said[name]
+        return self._gossip.states[name]
 
 
 @pytest.fixture
@@ -79,43 +79,39 @@ def cluster() -> Cluster:
     return Cluster(run_mean_s=2.0)
 
 
-async def test_every_node_remembers_all_of_them_and_itself_also_after_a_restart(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    heard, names = Heard(), ("n1", "n2", "n3")
-    watches = {name: LoadWatch(tmp_path / name, cluster.agent(name), heard.of(name), lambda: AT_S) for name in names}
+async def test_every_node_stores_cluster_and_local_load_across_restart(cluster: Cluster, tmp_path: Path) -> None:
+    gossip, names = SharedGossip(), ("n1", "n2", "n3")
+    watches = {name: LoadHistory(tmp_path / name, cluster.agent(name), gossip.of(name), lambda: AT_S) for name in names}
 
-    def look() -> None:
+    def sample_all() -> None:
         for watch in watches.values():
             watch.sample()
-            watch.tell()
+            watch.publish()
 
-    look()
+    sample_all()
     cluster.submit("n1", msgspec.structs.replace(SPEC, array=ArrayRange(0, 8)))
     cluster.run(0.5)
-    look()
+    sample_all()
     cluster.run(60.0)
-    look()  # each hears of the others' ends when they have told them
-    look()
+    sample_all()  # each hears of the others' ends when they have told them
+    sample_all()
     for name, watch in watches.items():
-        (all_of_them,) = watch.cluster.steps("hours", AT_S)
-        assert (all_of_them.sum.nodes, all_of_them.sum.ended) == (4 * 3, 9), name
-        assert all_of_them.sum.permitted_memory_bytes == 4 * 3 * 1024 * MIB
-        assert all_of_them.sum.committed_cpu_milli > 0
-    own = [watch.own.steps("hours", AT_S)[0].sum for watch in watches.values()]
-    assert sum(load.ended for load in own) == 9
+        (cluster_step,) = watch.cluster.steps("hours", AT_S)
+        assert (cluster_step.sum.nodes, cluster_step.sum.ended) == (4 * 3, 9), name
+        assert cluster_step.sum.permitted_memory_bytes == 4 * 3 * 1024 * MIB
+        assert cluster_step.sum.committed_cpu_milli > 0
+    local_loads = [watch.local.steps("hours", AT_S)[0].sum for watch in watches.values()]
+    assert sum(load.ended for load in local_loads) == 9
     watches["n1"].save()
-    again = LoadWatch(tmp_path / "n1", cluster.agent("n1"), heard.of("n1"), lambda: AT_S)
+    again = LoadHistory(tmp_path / "n1", cluster.agent("n1"), gossip.of("n1"), lambda: AT_S)
     assert again.cluster.steps("week", AT_S) == watches["n1"].cluster.steps("week", AT_S)
 
 
-async def test_a_damaged_file_and_strange_words_cost_nothing_but_what_they_told(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_corrupt_file_and_unknown_gossip_format_are_ignored(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "load").write_bytes(b"\x92\x81\xa5hours\x91\xc4\x03abc\x80")
-    heard = Heard()
-    heard.said["n2"][GOSSIP_KEY] = b"what a later release may say"
-    watch = LoadWatch(tmp_path / "load", cluster.agent("n1"), heard.of("n1"), lambda: AT_S)
-    assert watch.own.steps("hours", AT_S) == []
+    gossip = SharedGossip()
+    gossip.states["n2"][GOSSIP_KEY] = b"what a later release may say"
+    watch = LoadHistory(tmp_path / "load", cluster.agent("n1"), gossip.of("n1"), lambda: AT_S)
+    assert watch.local.steps("hours", AT_S) == []
     watch.sample()
     assert watch.cluster.steps("hours", AT_S)[0].sum.nodes == 3

@@ -7,8 +7,8 @@ from typing import Any, cast
 import pytest
 import trio
 
-from node.base.errors import LedgerAway
-from node.driver.driver import BEHIND_MAX, CHANGES_PER_COMMIT_MAX, SchedulerDriver
+from node.base.errors import LedgerUnreachable
+from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, SchedulerDriver
 from node.ledger.protocol import LedgerError, LedgerFull
 from scheduler import Scheduler
 from scheduler.model.actions import JobChanged, Outcome, Publish, Put, Send, StartContainer
@@ -31,17 +31,17 @@ from tests.node.ledger.memory_ledger import MemoryLedger
 from tests.node.shell import SPEC, CountingLedger, Node, running
 
 
-async def test_an_id_is_given_only_once_the_job_is_in_the_ledger(autojump_clock: trio.abc.Clock) -> None:
+async def test_job_id_is_returned_only_after_commit(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
         await node.effects.flush()
-        asked_s = trio.current_time()
+        requested_s = trio.current_time()
         job_id = await node.submit()
-        assert trio.current_time() >= asked_s + 1.0
+        assert trio.current_time() >= requested_s + 1.0
         assert str(job_id) in ledger.durable["jobs"]
 
 
-async def test_a_container_starts_only_after_its_allocation_is_in_the_ledger(autojump_clock: trio.abc.Clock) -> None:
+async def test_container_starts_only_after_allocation_is_committed(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
 
@@ -55,13 +55,13 @@ async def test_a_container_starts_only_after_its_allocation_is_in_the_ledger(aut
         assert len(node.of(StartContainer)) == 1
 
 
-async def test_a_ledger_that_fails_lets_nothing_out_and_ends_the_agent(autojump_clock: trio.abc.Clock) -> None:
+async def test_ledger_failure_suppresses_actions_and_stops_agent(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
-    answers: list[int] = []
+    job_ids: list[int] = []
     node = Node(ledger)
 
     async def submit() -> None:
-        answers.append(await node.submit())
+        job_ids.append(await node.submit())
 
     with pytest.RaisesGroup(LedgerFull, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
@@ -73,84 +73,86 @@ async def test_a_ledger_that_fails_lets_nothing_out_and_ends_the_agent(autojump_
             node.done.clear()
             ledger.fail_with(LedgerFull("no space left"))
             nursery.start_soon(submit)
-    assert answers == []
+    assert job_ids == []
     assert node.of(Send) == node.of(StartContainer) == node.of(JobChanged) == []
 
 
-async def test_a_crash_between_decision_and_commit_forgets_what_was_never_said(
+async def test_crash_before_commit_loses_only_unacknowledged_jobs(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     survivors: list[Any] = []
-    answers: list[int] = []
+    job_ids: list[int] = []
     with pytest.RaisesGroup(LedgerError, flatten_subgroups=True):
         async with running(ledger) as node:
-            answers.append(await node.submit())
+            job_ids.append(await node.submit())
 
             async def late() -> None:
-                answers.append(await node.submit())
+                job_ids.append(await node.submit())
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(late)
                 await trio.sleep(0.5)
                 survivors.append(ledger.crash())
     rows = await survivors[0].load()
-    assert [int(key) for key in rows["jobs"]] == answers
+    assert [int(key) for key in rows["jobs"]] == job_ids
 
 
-async def test_a_submission_that_is_refused_because_it_cannot_be_written_never_runs(
+async def test_submission_rejected_for_unwritable_ledger_never_runs(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     ledger = CountingLedger()
     async with running(ledger) as node:
-        kept = await node.submit()
+        existing_job = await node.submit()
         await node.effects.flush()
         node.done.clear()
         ledger._commit_delay_s = 60.0  # etcd is away
-        node.effects._stuck = lambda: LedgerAway("etcd takes nothing")
+        node.effects._write_error = lambda: LedgerUnreachable("etcd takes nothing")
         for _ in range(2):  # its client tries again
-            with pytest.raises(LedgerAway, match="nothing was taken"):
-                await node.effects.ask(SubmitJob("ann", SPEC, 0.0, "key"))
-        with pytest.raises(LedgerAway, match="carried out as soon as it can be written"):
-            await node.effects.ask(CancelJob(kept, 0.0))
+            with pytest.raises(LedgerUnreachable, match="nothing was taken"):
+                await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
+        with pytest.raises(LedgerUnreachable, match="carried out as soon as it can be written"):
+            await node.effects.request(CancelJob(existing_job, 0.0))
         await trio.sleep(200)
-        ledger._commit_delay_s, node.effects._stuck = 0.0, lambda: None
+        ledger._commit_delay_s, node.effects._write_error = 0.0, lambda: None
         await trio.sleep(200)
         assert node.of(StartContainer) == []
-        taken = await node.effects.ask(SubmitJob("ann", SPEC, 0.0, "key"))
+        taken = await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
         await trio.sleep(10)
         assert [each.allocation.id.job for each in node.of(StartContainer)] == [taken]  # type: ignore[union-attr]
-        refused = [job for job in node.effects.machine.jobs() if job.id not in (kept, taken)]
+        refused = [job for job in node.effects.machine.jobs() if job.id not in (existing_job, taken)]
         assert [job.state for job in refused] == ["cancelled", "cancelled"]
 
 
-async def test_who_asks_again_with_the_key_of_a_submission_that_is_then_refused_is_refused_too(
+async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejected(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     """The second one would be told the id of a job that never runs."""
-    ledger, told = CountingLedger(), list[object]()
+    ledger, responses = CountingLedger(), list[object]()
     async with running(ledger) as node:
         await node.effects.flush()
         ledger._commit_delay_s = 3.0
-        node.effects._stuck = lambda: LedgerAway("etcd takes nothing") if trio.current_time() < until_s else None
+        node.effects._write_error = lambda: (
+            LedgerUnreachable("etcd takes nothing") if trio.current_time() < until_s else None
+        )
         until_s = trio.current_time() + 2.5
 
         async def submit(after_s: float) -> None:
             await trio.sleep(after_s)
             try:
-                told.append(await node.effects.ask(SubmitJob("ann", SPEC, 0.0, "key")))
-            except LedgerAway as error:
-                told.append(str(error))
+                responses.append(await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key")))
+            except LedgerUnreachable as error:
+                responses.append(str(error))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(submit, 0.0)
             nursery.start_soon(submit, 1.0)
-        assert told == ["etcd takes nothing; nothing was taken"] * 2
+        assert responses == ["etcd takes nothing; nothing was taken"] * 2
         await trio.sleep(60)
         assert node.of(StartContainer) == []
 
 
-async def test_many_who_ask_at_once_share_a_commit(autojump_clock: trio.abc.Clock) -> None:
+async def test_concurrent_submissions_share_a_commit(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
         await node.effects.flush()
@@ -163,7 +165,7 @@ async def test_many_who_ask_at_once_share_a_commit(autojump_clock: trio.abc.Cloc
         assert len(ledger.commits) <= 2
 
 
-async def test_a_refused_event_changes_nothing(autojump_clock: trio.abc.Clock) -> None:
+async def test_rejected_event_changes_nothing(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger()
     async with running(ledger) as node:
         await trio.sleep(10)
@@ -179,7 +181,7 @@ async def test_a_refused_event_changes_nothing(autojump_clock: trio.abc.Clock) -
         assert node.done == []
 
 
-async def test_messages_that_arrive_together_are_one_event_without_those_that_cannot_be_read(
+async def test_batched_messages_form_one_event_and_malformed_ones_are_dropped(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running(CountingLedger()) as node:
@@ -199,7 +201,7 @@ async def test_messages_that_arrive_together_are_one_event_without_those_that_ca
         assert len(node.of(StartContainer)) == 3
 
 
-async def test_one_commit_stays_within_what_a_ledger_takes(autojump_clock: trio.abc.Clock) -> None:
+async def test_commit_size_stays_within_ledger_limit(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
         for part in range(10):
@@ -210,18 +212,18 @@ async def test_one_commit_stays_within_what_a_ledger_takes(autojump_clock: trio.
         assert sum(ledger.commits) >= 10 * (CHANGES_PER_COMMIT_MAX - 1)
 
 
-async def test_a_slow_disk_slows_those_who_bring_messages(autojump_clock: trio.abc.Clock) -> None:
+async def test_slow_disk_applies_backpressure_to_incoming_messages(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
-        for index in range(BEHIND_MAX + 1):
+        for index in range(BACKLOG_MAX + 1):
             node.effects.enqueue(Outcome(changes=[Put("jobs", str(index), b"x")]))
         before_s = trio.current_time()
         await node.effects.wait_for_backlog()
         assert trio.current_time() > before_s
-        assert len(node.effects._queue) <= BEHIND_MAX
+        assert len(node.effects._queue) <= BACKLOG_MAX
 
 
-async def test_the_machine_is_woken_at_its_times(autojump_clock: trio.abc.Clock) -> None:
+async def test_scheduler_timers_fire_on_time(autojump_clock: trio.abc.Clock) -> None:
     async with running(CountingLedger()) as node:
         await trio.sleep(30.5)
         due = node.effects.machine.next_timer()
@@ -230,7 +232,7 @@ async def test_the_machine_is_woken_at_its_times(autojump_clock: trio.abc.Clock)
         assert len(node.of(Publish)) >= 2, "reports are published again and again"
 
 
-class Broken:
+class BrokenScheduler:
     """A machine with a bug."""
 
     def handle(self, now: float, event: object) -> Outcome:
@@ -240,9 +242,9 @@ class Broken:
         return None
 
 
-async def test_a_bug_in_the_machine_ends_the_agent_and_lets_nothing_more_out(autojump_clock: trio.abc.Clock) -> None:
+async def test_scheduler_bug_stops_agent_and_suppresses_pending_actions(autojump_clock: trio.abc.Clock) -> None:
     done: list[Any] = []
-    effects = SchedulerDriver(cast(Scheduler, Broken()), CountingLedger(commit_delay_s=1.0))
+    effects = SchedulerDriver(cast(Scheduler, BrokenScheduler()), CountingLedger(commit_delay_s=1.0))
     with pytest.RaisesGroup(ZeroDivisionError, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(effects.run, done.append)
@@ -252,16 +254,16 @@ async def test_a_bug_in_the_machine_ends_the_agent_and_lets_nothing_more_out(aut
     assert done == []
 
 
-class Clockwork:
+class TimerScheduler:
     """A machine with one alarm, which any event sets."""
 
     def __init__(self) -> None:
         self.due_s: float | None = None
-        self.rang: list[float] = []
+        self.fired: list[float] = []
 
     def handle(self, now: float, event: object) -> Outcome:
         if isinstance(event, Timer):
-            self.rang.append(now)
+            self.fired.append(now)
             self.due_s = None
         else:
             self.due_s = cast(float, event)
@@ -271,40 +273,40 @@ class Clockwork:
         return self.due_s
 
 
-async def test_an_alarm_rings_only_at_the_time_that_it_was_set_to_last(autojump_clock: trio.abc.Clock) -> None:
-    machine = Clockwork()
+async def test_timer_fires_only_at_its_latest_deadline(autojump_clock: trio.abc.Clock) -> None:
+    machine = TimerScheduler()
     effects = SchedulerDriver(cast(Scheduler, machine), MemoryLedger())
-    begin = trio.current_time()
+    start_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(effects.run, lambda _: None)
         await trio.sleep(1)
         for due_s in (50, 20, 30):
-            effects.post(cast(Any, begin + due_s))
+            effects.post(cast(Any, start_s + due_s))
             await trio.sleep(1)
         await trio.sleep(100)
         nursery.cancel_scope.cancel()
-    assert machine.rang == [pytest.approx(begin + 30)]
+    assert machine.fired == [pytest.approx(start_s + 30)]
 
 
-class Listener:
+class RecordingScheduler:
     """A machine that remembers when it heard of which containers."""
 
     def __init__(self) -> None:
-        self.heard: list[tuple[float, list[int]]] = []
+        self.batches: list[tuple[float, list[int]]] = []
 
     def handle(self, now: float, event: object) -> Outcome:
         if isinstance(event, ContainerEvents):
-            self.heard.append((now, [each.id.job for each in event.events]))
+            self.batches.append((now, [each.id.job for each in event.events]))
         return Outcome()
 
     def next_timer(self) -> float | None:
         return None
 
 
-async def test_a_container_is_heard_of_at_once_and_many_of_them_together(autojump_clock: trio.abc.Clock) -> None:
-    machine = Listener()
+async def test_first_container_event_is_immediate_and_bursts_are_batched(autojump_clock: trio.abc.Clock) -> None:
+    machine = RecordingScheduler()
     driver = SchedulerDriver(cast(Scheduler, machine), MemoryLedger())
-    begin = trio.current_time()
+    start_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(driver.run, lambda _: None)
         await driver.flush()
@@ -313,8 +315,8 @@ async def test_a_container_is_heard_of_at_once_and_many_of_them_together(autojum
             await trio.sleep(0.001)
         driver.container_changed(ContainerStarted(AllocationId(101, 0, 1), 0.0))
         await driver.flush()
-        assert machine.heard[-1][1][-1] == 101
+        assert machine.batches[-1][1][-1] == 101
         nursery.cancel_scope.cancel()
-    assert machine.heard[0] == (pytest.approx(begin), [1])
-    assert [job for _, jobs in machine.heard for job in jobs] == list(range(1, 102))
-    assert len(machine.heard) < 10
+    assert machine.batches[0] == (pytest.approx(start_s), [1])
+    assert [job for _, jobs in machine.batches for job in jobs] == list(range(1, 102))
+    assert len(machine.batches) < 10

@@ -12,7 +12,7 @@ from node.base.host.cgroups import Demand
 from node.base.host.inventory import Inventory
 from node.containers.runtime.protocol import Usage
 from node.driver.demand import DemandSampler
-from node.driver.usage import HANGS_S, INTERVAL_S, UsageMeter
+from node.driver.usage import DISK_TIMEOUT_S, INTERVAL_S, UsageMeter
 from scheduler.model.events import Event, ResourcesMeasured
 from scheduler.model.resources import Resources
 
@@ -30,7 +30,7 @@ class Containers:
         return self.usage
 
 
-async def test_cpu_is_the_mean_since_the_sample_before_and_memory_the_sum(autojump_clock: trio.abc.Clock) -> None:
+async def test_cpu_is_averaged_since_previous_sample_and_memory_is_summed(autojump_clock: trio.abc.Clock) -> None:
     containers = Containers()
     meter = UsageMeter(INVENTORY, {}, None, containers)
     containers.usage = {"a": Usage(100, 0, 1), "b": Usage(50, 0, 1)}
@@ -41,7 +41,7 @@ async def test_cpu_is_the_mean_since_the_sample_before_and_memory_the_sum(autoju
     assert meter.sample().used == Resources(750, 101)
 
 
-async def test_a_counter_that_starts_anew_is_no_negative_use(autojump_clock: trio.abc.Clock) -> None:
+async def test_counter_reset_does_not_produce_negative_usage(autojump_clock: trio.abc.Clock) -> None:
     containers = Containers()
     meter = UsageMeter(INVENTORY, {}, None, containers)
     for cpu_ns in (5_000_000_000, 0):
@@ -50,7 +50,7 @@ async def test_a_counter_that_starts_anew_is_no_negative_use(autojump_clock: tri
         assert meter.sample().used.cpu_milli >= 0
 
 
-async def test_what_small_containers_want_is_not_rounded_away(autojump_clock: trio.abc.Clock) -> None:
+async def test_small_cpu_demand_is_not_rounded_to_zero(autojump_clock: trio.abc.Clock) -> None:
     name, wanted = "1.0.1", {"1.0.1": Demand(0, 0, 1)}
     sampler = DemandSampler(lambda: dict(wanted), 10)
     await trio.sleep(10)
@@ -60,7 +60,7 @@ async def test_what_small_containers_want_is_not_rounded_away(autojump_clock: tr
     assert [each.cpu_milli for each in sampler.sample() or ()] == [pytest.approx(0.4)]
 
 
-async def test_the_operators_labels_win_and_are_sorted() -> None:
+async def test_operator_labels_take_precedence_and_are_sorted() -> None:
     assert UsageMeter(INVENTORY, {"node": "n1", "disk": "ssd"}, None, dict).sample().labels == (
         ("arch", "x"),
         ("disk", "ssd"),
@@ -68,9 +68,7 @@ async def test_the_operators_labels_win_and_are_sorted() -> None:
     )
 
 
-async def test_measuring_goes_on_after_what_cannot_be_measured(
-    nursery: trio.Nursery, autojump_clock: trio.abc.Clock
-) -> None:
+async def test_measuring_continues_after_error(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
     containers, posted = Containers(), list[Event]()
     nursery.start_soon(UsageMeter(INVENTORY, {}, None, containers).run, posted.append)
     await trio.sleep(3.5 * INTERVAL_S)
@@ -82,22 +80,22 @@ async def test_measuring_goes_on_after_what_cannot_be_measured(
     assert all(isinstance(event, ResourcesMeasured) for event in posted)
 
 
-async def test_a_disk_that_hangs_is_told_of_and_holds_nothing_up(
+async def test_hanging_disk_is_reported_without_blocking_measurements(
     nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    goes_on, posted = threading.Event(), list[ResourcesMeasured]()
+    resume, posted = threading.Event(), list[ResourcesMeasured]()
 
-    def look() -> str:
+    def check_disk() -> str:
         if posted:
-            goes_on.wait()
+            resume.wait()
         return ""
 
-    nursery.start_soon(UsageMeter(INVENTORY, {}, None, Containers(), look).run, posted.append)
+    nursery.start_soon(UsageMeter(INVENTORY, {}, None, Containers(), check_disk).run, posted.append)
     try:
-        await trio.sleep(HANGS_S + 5 * INTERVAL_S)
+        await trio.sleep(DISK_TIMEOUT_S + 5 * INTERVAL_S)
         assert len(posted) > 5
-        assert (posted[0].trouble, posted[-1].trouble) == ("", "its disk hangs")
+        assert (posted[0].fault, posted[-1].fault) == ("", "its disk hangs")
     finally:
-        goes_on.set()
-    while posted[-1].trouble:
+        resume.set()
+    while posted[-1].fault:
         await trio.sleep(INTERVAL_S)

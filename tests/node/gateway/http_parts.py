@@ -14,10 +14,10 @@ import h11
 import msgspec
 import trio
 
-from node.base.config.gateway import DoorSection
+from node.base.config.gateway import GatewaySection
 from node.base.errors import NodeError
 from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.proxy.metrics import DoorMetrics
+from node.gateway.proxy.metrics import GatewayMetrics
 from node.gateway.proxy.server import serve
 from node.gateway.proxy.trusted_proxies import Verify
 from scheduler.model.site import Site, SitePhase, SiteView
@@ -44,8 +44,8 @@ class MemorySites:
     open: Counter[str] = field(default_factory=Counter)
     starts: Counter[str] = field(default_factory=Counter)
     used: int = 0
-    asked: list[str] = field(default_factory=list)
-    told: list[str] = field(default_factory=list)
+    wake_calls: list[str] = field(default_factory=list)
+    unready_reasons: list[str] = field(default_factory=list)
     failing: NodeError | None = None
     failures: int = 1 << 30
     starting: dict[str, trio.Event] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class MemorySites:
         view = SiteView(key, "shop", SitePhase(phase), "n1", hosts=(host,), port=self.ports[key])
         self.views[key] = msgspec.structs.replace(view, address="127.0.0.1" if phase == "awake" else "", **more)
 
-    async def want(self, site: Site, wait_s: float) -> SiteView:
+    async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
         if site.key not in self.views:
             self.add(site.key, site.hosts[0], phase="asleep")
         return await self.wake(site.key, wait_s)
@@ -68,7 +68,7 @@ class MemorySites:
             raise self.failing
 
     async def wake(self, key: str, wait_s: float) -> SiteView:
-        self.asked.append(key)
+        self.wake_calls.append(key)
         self._fail()
         if self.views[key].phase in (SitePhase.ASLEEP, SitePhase.FROZEN):
             self.views[key] = msgspec.structs.replace(self.views[key], phase=SitePhase.STARTING)
@@ -88,7 +88,7 @@ class MemorySites:
     async def find(self, host: str) -> tuple[SiteView, ...]:
         return tuple(view for view in self.views.values() if host in view.hosts)
 
-    def remembered(self, key: str) -> SitePhase | None:
+    def cached_phase(self, key: str) -> SitePhase | None:
         return self.views[key].phase if key in self.views else None
 
     @property
@@ -107,15 +107,15 @@ class MemorySites:
     def answered(self, view: SiteView) -> None:
         self.used += 1
 
-    async def unready(self, key: str, keeper: str, why: str) -> SiteView:
-        self.told.append(why)
+    async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
+        self.unready_reasons.append(reason)
         self.views[key] = msgspec.structs.replace(
-            self.views[key], phase=SitePhase.BROKEN, address="", reason=why, retry_s=7.0
+            self.views[key], phase=SitePhase.BROKEN, address="", reason=reason, retry_s=7.0
         )
         return self.views[key]
 
 
-Answering = Callable[["Backend", h11.Connection, trio.SocketStream], Awaitable[None]]
+Responder = Callable[["Backend", h11.Connection, trio.SocketStream], Awaitable[None]]
 
 
 @dataclass
@@ -127,7 +127,7 @@ class Backend:
     connections: int = 0
     open: int = 0
     requests: list[dict[str, object]] = field(default_factory=list)
-    answering: Answering | None = None
+    responder: Responder | None = None
 
     def headers(self, number: int = -1) -> dict[str, str]:
         """Return the headers of a request it got; of those that came twice, the last."""
@@ -158,8 +158,8 @@ class Backend:
                 elif isinstance(event, h11.Request):
                     request = event
                     if connection.they_are_waiting_for_100_continue:
-                        go_on = h11.InformationalResponse(status_code=100, headers=[])
-                        await stream.send_all(connection.send(go_on) or b"")
+                        continue_response = h11.InformationalResponse(status_code=100, headers=[])
+                        await stream.send_all(connection.send(continue_response) or b"")
                 elif isinstance(event, h11.Data):
                     digest.update(event.data)
                     size += len(event.data)
@@ -175,17 +175,17 @@ class Backend:
                 "sha256": digest.hexdigest(),
             }
             self.requests.append(seen)
-            if self.answering is not None:
-                await self.answering(self, connection, stream)
+            if self.responder is not None:
+                await self.responder(self, connection, stream)
             else:
-                await answer(connection, stream, json.dumps(seen).encode())
+                await send_response(connection, stream, json.dumps(seen).encode())
             if connection.our_state is h11.MUST_CLOSE:
                 await stream.aclose()
                 return
             connection.start_next_cycle()
 
 
-async def answer(connection: h11.Connection, stream: trio.SocketStream, body: bytes, **fields: str) -> None:
+async def send_response(connection: h11.Connection, stream: trio.SocketStream, body: bytes, **fields: str) -> None:
     """Send a whole answer."""
     headers = [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
     headers += [(name.replace("_", "-"), value) for name, value in fields.items()]
@@ -197,9 +197,9 @@ async def answer(connection: h11.Connection, stream: trio.SocketStream, body: by
 
 
 @asynccontextmanager
-async def backend(answering: Answering | None = None) -> AsyncIterator[Backend]:
+async def backend(responder: Responder | None = None) -> AsyncIterator[Backend]:
     """Serve on a loopback port."""
-    made = Backend(answering=answering)
+    made = Backend(responder=responder)
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(
             trio.serve_tcp,
@@ -226,12 +226,12 @@ async def scripted(script: Callable[[trio.SocketStream], Awaitable[None]]) -> As
 
 
 @dataclass
-class RunningDoor:
+class RunningGateway:
     """A door that serves, and what it stands on."""
 
     port: int
     sites: MemorySites
-    counts: DoorMetrics
+    counts: GatewayMetrics
     scope: trio.CancelScope
 
     async def connect(self) -> RawClient:
@@ -240,10 +240,12 @@ class RunningDoor:
 
 
 @asynccontextmanager
-async def door(sites: MemorySites, verify: Verify | None = None, **settings: object) -> AsyncIterator[RunningDoor]:
+async def run_gateway(
+    sites: MemorySites, verify: Verify | None = None, **settings: object
+) -> AsyncIterator[RunningGateway]:
     """Run a door on a loopback port."""
-    config = replace(DoorSection(front_ends=(), hold_s=PATIENCE_S, stop_grace_s=1.0), **settings)
-    counts = DoorMetrics()
+    config = replace(GatewaySection(front_ends=(), hold_s=PATIENCE_S, stop_grace_s=1.0), **settings)
+    counts = GatewayMetrics()
     async with trio.open_nursery() as nursery:
         scope = trio.CancelScope()
 
@@ -253,7 +255,7 @@ async def door(sites: MemorySites, verify: Verify | None = None, **settings: obj
 
         port = await nursery.start(run)
         try:
-            yield RunningDoor(port, sites, counts, scope)
+            yield RunningGateway(port, sites, counts, scope)
         finally:
             scope.cancel()
 
@@ -272,7 +274,7 @@ class RawClient:
         except trio.BrokenResourceError:
             return
 
-    async def answer(self, method: str = "GET") -> tuple[int, dict[str, str], bytes]:
+    async def read_response(self, method: str = "GET") -> tuple[int, dict[str, str], bytes]:
         """Read one answer with h11: status, headers, body."""
         connection = h11.Connection(h11.CLIENT)
         connection.send(h11.Request(method=method, target="/", headers=[("Host", "x")]))
@@ -300,7 +302,7 @@ class RawClient:
         headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
         return head.status_code, headers, bytes(body)
 
-    async def rest(self) -> bytes:
+    async def read_to_eof(self) -> bytes:
         """Read until the door closes."""
         received = bytes(self.buffer)
         self.buffer.clear()

@@ -49,7 +49,7 @@ def site(key: str = KEY, **changes: object) -> Site:
 
 
 @dataclass
-class Wire:
+class LossyTransport:
     """Carries calls between nodes; some are lost on their way there, some on their way back."""
 
     random: random.Random
@@ -58,7 +58,7 @@ class Wire:
     calls: int = 0
 
     async def post(
-        self, address: str, body: bytes, timeout_s: float, answer_bytes_max: int, ticket: str | None = None
+        self, address: str, body: bytes, timeout_s: float, response_bytes_max: int, ticket: str | None = None
     ) -> tuple[int, bytes]:
         self.calls += 1
         await trio.sleep(DELAY_S * self.random.random())
@@ -67,10 +67,10 @@ class Wire:
         if address not in self.peers:  # a host without power says nothing
             await trio.sleep(timeout_s)
             raise AgentUnreachable(address, "nothing is heard of it")
-        answer = await self.peers[address].handle(body)
+        response = await self.peers[address].handle(body)
         if address not in self.peers or self.random.random() < self.loss:
             raise AgentUnreachable(address, "its answer was lost")
-        return answer
+        return response
 
     async def close(self) -> None:
         pass
@@ -97,12 +97,12 @@ class Node:
                 self.driver = SchedulerDriver(self.machine, self.ledger)
                 self.peers = Peers(self.name, PlainBodies(self.name), cluster.wire)
                 self.outbox = Outbox(self.peers, self.driver.received, self.driver.wait_for_backlog, nursery)
-                copies = ImageCopies(self.peers, self.machine.keepers, self.fetch, nursery)
-                self.local_sites = LocalSites(self.driver, self.peers, nursery, answers_at_once, copies.ensure_copy)
+                copies = ImageCopies(self.peers, self.machine.controller_nodes, self.fetch, nursery)
+                self.local_sites = LocalSites(self.driver, self.peers, nursery, probe_always_ready, copies.ensure_copy)
                 self.call_handlers = SiteCallHandlers(
                     self.driver, self.peers, self.local_sites, self.complete, self.set_frozen, lambda _: None
                 )
-                self.sites = SiteDirectory(self.peers, self.machine.keepers, nursery)
+                self.sites = SiteDirectory(self.peers, self.machine.controller_nodes, nursery)
                 rows = await self.ledger.load()
                 self.driver.enqueue(self.machine.restore(trio.current_time(), trio.current_time(), rows))
                 self.driver.post(ResourcesMeasured(NODE, NODE, Resources()))
@@ -148,13 +148,13 @@ class Node:
 class Cluster:
     """Up to nine nodes that know each other as soon as they are up, and hear of a death after a while."""
 
-    wire: Wire
+    wire: LossyTransport
     nursery: trio.Nursery
     config: SchedulerConfig
     nodes: dict[str, Node] = field(default_factory=dict)
     starts: int = 0
     detect_s: float = 2.0
-    said: dict[tuple[str, str], bytes] = field(default_factory=dict)
+    gossip: dict[tuple[str, str], bytes] = field(default_factory=dict)
 
     async def add(self, name: str) -> Node:
         old = self.nodes.get(name)
@@ -167,19 +167,19 @@ class Cluster:
         for other in self.alive():
             for one, two in ((node, other), (other, node)):
                 one.peers.set_member(two.name, two.number, two.name)
-                one.sites.on_back(two.name)
+                one.sites.on_node_returned(two.name)
                 if one is not two:
                     one.driver.post(MemberUp(two.name, two.number, two.boot_epoch))
                     one.nursery.start_soon(one.call_handlers.compare, two.name)
-        for (sayer, key), value in [each for each in self.said.items() if each[0][0] != name]:
-            node.driver.post(GossipReceived(sayer, key, value))
+        for (sender, key), value in [each for each in self.gossip.items() if each[0][0] != name]:
+            node.driver.post(GossipReceived(sender, key, value))
         return node
 
     def alive(self) -> list[Node]:
         return [node for node in self.nodes.values() if node.name in self.wire.peers]
 
     def published(self, name: str, key: str, value: bytes) -> None:
-        self.said[name, key] = value
+        self.gossip[name, key] = value
         for node in self.alive():
             if node.name != name:
                 node.driver.post(GossipReceived(name, key, value))
@@ -188,20 +188,20 @@ class Cluster:
         """The host is gone; the others hear of it after a while."""
         del self.wire.peers[name]
         self.nodes[name].scope.cancel()
-        self.nursery.start_soon(self._hear_of_death, name)
+        self.nursery.start_soon(self._detect_failure, name)
 
-    async def _hear_of_death(self, name: str) -> None:
+    async def _detect_failure(self, name: str) -> None:
         await trio.sleep(self.detect_s)
         if name not in self.wire.peers:
             for node in self.alive():
                 node.driver.post(MemberFailed(name))
-                node.sites.on_gone(name)
+                node.sites.on_node_failed(name)
 
     def containers(self) -> list[AllocationId]:
         return [id_ for node in self.alive() for id_ in node.running]
 
-    def keepers(self, key: str = KEY) -> list[Node]:
-        return [node for node in self.alive() if node.machine.keeps(key)]
+    def controllers(self, key: str = KEY) -> list[Node]:
+        return [node for node in self.alive() if node.machine.controls_site(key)]
 
 
 @asynccontextmanager
@@ -209,7 +209,7 @@ async def cluster_of(count: int, seed: int, loss: float = 0.0, **config: float) 
     """A cluster of nodes n1, n2, ..., all of which know each other's room."""
     print("seed", seed)
     async with trio.open_nursery() as nursery:
-        cluster = Cluster(Wire(random.Random(seed)), nursery, SchedulerConfig(lost_grace_s=3.0, **config))  # type: ignore[arg-type]
+        cluster = Cluster(LossyTransport(random.Random(seed)), nursery, SchedulerConfig(lost_grace_s=3.0, **config))  # type: ignore[arg-type]
         for number in range(1, count + 1):
             await cluster.add(f"n{number}")
         await trio.sleep(1.0)
@@ -218,7 +218,7 @@ async def cluster_of(count: int, seed: int, loss: float = 0.0, **config: float) 
         nursery.cancel_scope.cancel()
 
 
-async def answers_at_once(address: str, port: int, path: str, ready_s: float) -> str:
+async def probe_always_ready(address: str, port: int, path: str, ready_s: float) -> str:
     """Stand in for connecting: containers of these tests answer as soon as they run."""
     await trio.sleep(DELAY_S)
     return ""

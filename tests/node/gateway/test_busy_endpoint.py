@@ -33,17 +33,17 @@ class FakeSites:
         return await self.show(key)
 
 
-async def say(
+async def send_request(
     nursery: trio.Nursery, request: bytes, owner: AllocationId | None = OWNER
 ) -> tuple[str, list[tuple[str, float]]]:
     sites = FakeSites()
-    inside = BusyEndpoint(sites, lambda address: owner if address == "127.0.0.1" else None)
+    endpoint = BusyEndpoint(sites, lambda address: owner if address == "127.0.0.1" else None)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    nursery.start_soon(trio.serve_listeners, inside._serve, listeners)
+    nursery.start_soon(trio.serve_listeners, endpoint._serve, listeners)
     async with await open_stream_to_socket_listener(listeners[0]) as stream:
         await stream.send_all(request)
-        answer = b"".join([piece async for piece in stream])
-    return answer.decode(), sites.busy_s
+        response = b"".join([piece async for piece in stream])
+    return response.decode(), sites.busy_s
 
 
 def post(path: str, body: object = {"for_s": 600}, method: str = "POST") -> bytes:
@@ -51,9 +51,9 @@ def post(path: str, body: object = {"for_s": 600}, method: str = "POST") -> byte
     return f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode()
 
 
-async def test_a_container_can_say_that_its_site_is_busy(nursery: trio.Nursery) -> None:
-    answer, busy_s = await say(nursery, post(f"/v1/sites/{KEY}/busy"))
-    assert answer.startswith("HTTP/1.1 204 ")
+async def test_container_can_mark_its_site_busy(nursery: trio.Nursery) -> None:
+    response, busy_s = await send_request(nursery, post(f"/v1/sites/{KEY}/busy"))
+    assert response.startswith("HTTP/1.1 204 ")
     assert busy_s == [(KEY, 600.0)]
 
 
@@ -73,18 +73,18 @@ async def test_a_container_can_say_that_its_site_is_busy(nursery: trio.Nursery) 
         (b"\x00" * 9000, OWNER, 400),
     ],
 )
-async def test_a_container_cannot_say_that_other_sites_are_busy(
+async def test_other_sites_and_invalid_requests_are_rejected(
     nursery: trio.Nursery, request_: bytes, owner: AllocationId | None, status: int
 ) -> None:
-    answer, busy_s = await say(nursery, request_, owner)
-    assert answer.split()[1] == str(status), answer
+    response, busy_s = await send_request(nursery, request_, owner)
+    assert response.split()[1] == str(status), response
     assert busy_s == []
 
 
-async def test_connections_to_the_busy_endpoint_have_a_bound(nursery: trio.Nursery) -> None:
-    inside = BusyEndpoint(FakeSites(), lambda address: None)
+async def test_busy_endpoint_limits_connections(nursery: trio.Nursery) -> None:
+    endpoint = BusyEndpoint(FakeSites(), lambda address: None)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    nursery.start_soon(trio.serve_listeners, inside._serve, listeners)
+    nursery.start_soon(trio.serve_listeners, endpoint._serve, listeners)
     streams = [await open_stream_to_socket_listener(listeners[0]) for _ in range(CONNECTIONS_MAX + 1)]
     with trio.fail_after(5):
         assert await streams[-1].receive_some(1) == b""

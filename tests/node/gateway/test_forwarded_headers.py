@@ -9,14 +9,14 @@ import pytest
 from node.gateway.proxy.forwarded_headers import origin_lines
 from node.gateway.proxy.head import Field, Fields
 
-FRONT_END = "10.0.0.9"
+REVERSE_PROXY = "10.0.0.9"
 
 
-def told(**said: str) -> dict[str, str]:
+def forwarded_headers(**headers: str) -> dict[str, str]:
     """Return the fields that a container gets, by their names."""
-    names = {name: name.replace("_", "-") for name in said}
-    fields = Fields(Field(names[name].lower(), names[name], value) for name, value in said.items())
-    return dict(line.split(": ", 1) for line in origin_lines(fields, FRONT_END, "inner.example"))
+    names = {name: name.replace("_", "-") for name in headers}
+    fields = Fields(Field(names[name].lower(), names[name], value) for name, value in headers.items())
+    return dict(line.split(": ", 1) for line in origin_lines(fields, REVERSE_PROXY, "inner.example"))
 
 
 def first_and_last(forwarded: str, name: str) -> set[str]:
@@ -37,32 +37,34 @@ def first_and_last(forwarded: str, name: str) -> set[str]:
          "Forwarded": "for=6.6.6.6;proto=http;host=evil.example"},
     ],
 )  # fmt: skip
-def test_a_tls_front_ends_visitor_is_the_same_in_both_spellings(said: dict[str, str]) -> None:
-    seen = told(**said)
-    assert seen["X-Forwarded-For"] == f"9.9.9.9, {FRONT_END}"
+def test_client_behind_tls_proxy_is_same_in_both_header_forms(said: dict[str, str]) -> None:
+    seen = forwarded_headers(**said)
+    assert seen["X-Forwarded-For"] == f"9.9.9.9, {REVERSE_PROXY}"
     assert (seen["X-Forwarded-Proto"], seen["X-Forwarded-Host"]) == ("https", "shop.example")
-    assert seen["Forwarded"] == f'for=9.9.9.9;host="shop.example";proto=https, for={FRONT_END}'
+    assert seen["Forwarded"] == f'for=9.9.9.9;host="shop.example";proto=https, for={REVERSE_PROXY}'
     assert first_and_last(seen["Forwarded"], "proto") == {"https"}
     assert first_and_last(seen["Forwarded"], "host") == {"shop.example"}
 
 
-def test_several_front_ends_stay_in_their_order() -> None:
-    seen = told(X_Forwarded_For="2001:db8::1, 10.1.1.1", X_Forwarded_Proto="https, http")
-    assert seen["X-Forwarded-For"] == f"2001:db8::1, 10.1.1.1, {FRONT_END}"
-    assert seen["Forwarded"] == (f'for="[2001:db8::1]";host="inner.example";proto=https, for=10.1.1.1, for={FRONT_END}')
-    other = told(Forwarded='for="[2001:db8::1]:80", for=10.1.1.1, for=unknown')
-    assert other["X-Forwarded-For"] == f"2001:db8::1, 10.1.1.1, unknown, {FRONT_END}"
+def test_proxy_chain_keeps_its_order() -> None:
+    seen = forwarded_headers(X_Forwarded_For="2001:db8::1, 10.1.1.1", X_Forwarded_Proto="https, http")
+    assert seen["X-Forwarded-For"] == f"2001:db8::1, 10.1.1.1, {REVERSE_PROXY}"
+    assert seen["Forwarded"] == (
+        f'for="[2001:db8::1]";host="inner.example";proto=https, for=10.1.1.1, for={REVERSE_PROXY}'
+    )
+    other = forwarded_headers(Forwarded='for="[2001:db8::1]:80", for=10.1.1.1, for=unknown')
+    assert other["X-Forwarded-For"] == f"2001:db8::1, 10.1.1.1, unknown, {REVERSE_PROXY}"
 
 
-def test_who_says_nothing_is_the_visitor() -> None:
-    assert told() == {
-        "X-Forwarded-For": FRONT_END,
+def test_peer_is_client_without_forwarding_headers() -> None:
+    assert forwarded_headers() == {
+        "X-Forwarded-For": REVERSE_PROXY,
         "X-Forwarded-Proto": "http",
         "X-Forwarded-Host": "inner.example",
-        "Forwarded": f'for={FRONT_END};host="inner.example";proto=http',
+        "Forwarded": f'for={REVERSE_PROXY};host="inner.example";proto=http',
     }
 
 
-def test_no_value_ends_what_it_stands_in() -> None:
-    seen = told(X_Forwarded_For='a";proto=x', X_Forwarded_Host='a"b\\c;d')
-    assert seen["Forwarded"] == rf'for="a\";proto=x";host="a\"b\\c;d";proto=http, for={FRONT_END}'
+def test_values_are_escaped_in_forwarded_header() -> None:
+    seen = forwarded_headers(X_Forwarded_For='a";proto=x', X_Forwarded_Host='a"b\\c;d')
+    assert seen["Forwarded"] == rf'for="a\";proto=x";host="a\"b\\c;d";proto=http, for={REVERSE_PROXY}'

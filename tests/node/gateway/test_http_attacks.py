@@ -7,7 +7,7 @@ import json
 import pytest
 import trio
 
-from tests.node.gateway.http_parts import HOST, KEY, MemorySites, backend, door, until
+from tests.node.gateway.http_parts import HOST, KEY, MemorySites, backend, run_gateway, until
 
 H = f"Host: {HOST}\r\n"
 CHUNKED = f"POST / HTTP/1.1\r\n{H}Transfer-Encoding: chunked\r\n\r\n"
@@ -102,25 +102,25 @@ ATTACKS = {
 
 
 @pytest.mark.parametrize("name", ATTACKS)
-async def test_a_malformed_request_is_refused_and_never_reaches_a_backend(name: str) -> None:
-    async with backend() as behind:
+async def test_malformed_request_is_rejected_and_never_reaches_backend(name: str) -> None:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites) as front:
-            client = await front.connect()
+        sites.add(port=upstream.port)
+        async with run_gateway(sites) as gateway:
+            client = await gateway.connect()
             await client.send(ATTACKS[name].encode("latin-1"))
-            status, headers, body = await client.answer()
+            status, headers, body = await client.read_response()
             assert (status, headers["connection"]) == (400, "close")
             assert json.loads(body)["type"] == "urn:fofoca:problem:malformed"
             # A second request, hidden or not, is not answered.
             await client.send(HIDDEN.encode())
             await client.stream.send_eof()
-            assert await client.rest() == b""
-            await until(lambda: front.counts.refused["malformed"] == 1)
-            assert (behind.connections, bytes(behind.raw)) == (0, b"")
+            assert await client.read_to_eof() == b""
+            await until(lambda: gateway.counts.refused["malformed"] == 1)
+            assert (upstream.connections, bytes(upstream.raw)) == (0, b"")
 
 
-async def test_what_is_no_attack_passes() -> None:
+async def test_unusual_but_valid_requests_pass() -> None:
     plain = [
         f"GET / HTTP/1.1\r\n{H}\r\n",
         f"GET / HTTP/1.1\r\nhost:{HOST}\r\n\r\n",
@@ -133,15 +133,15 @@ async def test_what_is_no_attack_passes() -> None:
         f'POST / HTTP/1.1\r\n{H}transfer-encoding: Chunked\r\n\r\n0000A;a="b"\r\n0123456789\r\n0\r\nX-T: 1\r\n\r\n',
         f"\r\nGET / HTTP/1.1\r\n{H}\r\n",
     ]
-    async with backend() as behind:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites) as front:
-            client = await front.connect()
+        sites.add(port=upstream.port)
+        async with run_gateway(sites) as gateway:
+            client = await gateway.connect()
             for text in plain:
                 await client.send(text.encode("latin-1"))
-                assert (await client.answer())[0] == 200, text
-            assert [each["target"] for each in behind.requests[3:6]] == ["/a", "/?q", "*"]
+                assert (await client.read_response())[0] == 200, text
+            assert [each["target"] for each in upstream.requests[3:6]] == ["/a", "/?q", "*"]
 
 
 @pytest.mark.parametrize(
@@ -158,97 +158,97 @@ async def test_what_is_no_attack_passes() -> None:
         (CHUNKED + "3e9\r\n" + "x" * 1001 + "\r\n0\r\n\r\n", 413),
     ],
 )
-async def test_what_passes_a_bound_is_refused(text: str, status: int) -> None:
-    async with backend() as behind:
+async def test_request_beyond_limits_is_rejected(text: str, status: int) -> None:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites, body_bytes_max=1000) as front:
-            client = await front.connect()
+        sites.add(port=upstream.port)
+        async with run_gateway(sites, body_bytes_max=1000) as gateway:
+            client = await gateway.connect()
             await client.send(text.encode())
-            assert (await client.answer())[0] == status
+            assert (await client.read_response())[0] == status
             await client.stream.send_eof()
-            assert await client.rest() == b""
-            assert behind.requests == []
+            assert await client.read_to_eof() == b""
+            assert upstream.requests == []
 
 
-async def test_a_body_that_turns_bad_later_is_never_whole_behind() -> None:
-    async with backend() as behind:
+async def test_body_that_becomes_malformed_is_never_completed_at_backend() -> None:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites) as front:
-            client = await front.connect()
+        sites.add(port=upstream.port)
+        async with run_gateway(sites) as gateway:
+            client = await gateway.connect()
             await client.send((CHUNKED + "3\r\nabc\r\n").encode())
-            await until(lambda: b"abc" in behind.raw)
+            await until(lambda: b"abc" in upstream.raw)
             await client.send(f"+0\r\n\r\n{HIDDEN}".encode())
-            assert (await client.answer())[0] == 400
-            await until(lambda: behind.open == 0)
-            assert behind.requests == []
-            assert b"hidden" not in behind.raw
-            assert not front.sites.open[KEY]
+            assert (await client.read_response())[0] == 400
+            await until(lambda: upstream.open == 0)
+            assert upstream.requests == []
+            assert b"hidden" not in upstream.raw
+            assert not gateway.sites.open[KEY]
 
 
-async def test_a_body_that_passes_its_bound_later_is_never_whole_behind() -> None:
-    async with backend() as behind:
+async def test_body_that_exceeds_limit_is_never_completed_at_backend() -> None:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites, body_bytes_max=1000) as front:
-            client = await front.connect()
+        sites.add(port=upstream.port)
+        async with run_gateway(sites, body_bytes_max=1000) as gateway:
+            client = await gateway.connect()
             await client.send((CHUNKED + "3\r\nabc\r\n").encode())
-            await until(lambda: b"abc" in behind.raw)
+            await until(lambda: b"abc" in upstream.raw)
             await client.send(b"3e6\r\n" + b"x" * 998 + b"\r\n0\r\n\r\n")
-            assert (await client.answer())[0] == 413
-            await until(lambda: behind.open == 0)
-            assert behind.requests == []
+            assert (await client.read_response())[0] == 413
+            await until(lambda: upstream.open == 0)
+            assert upstream.requests == []
 
 
-async def test_slow_heads_and_bodies_are_ended() -> None:
-    async with backend() as behind:
+async def test_slow_headers_and_bodies_time_out() -> None:
+    async with backend() as upstream:
         sites = MemorySites()
-        sites.add(port=behind.port)
-        async with door(sites, head_timeout_s=0.3, stall_timeout_s=0.3, keep_alive_s=0.3) as front:
+        sites.add(port=upstream.port)
+        async with run_gateway(sites, head_timeout_s=0.3, stall_timeout_s=0.3, keep_alive_s=0.3) as gateway:
             for text in ("GET / HT", f"POST / HTTP/1.1\r\n{H}Content-Length: 9\r\n\r\nab", CHUNKED):
-                client = await front.connect()
+                client = await gateway.connect()
                 for letter in text:
                     await client.send(letter.encode())
-                assert (await client.answer())[0] == 408, text
+                assert (await client.read_response())[0] == 408, text
             # A head that drips has no more time than one that stops.
-            client = await front.connect()
+            client = await gateway.connect()
             began_s = trio.current_time()
             with trio.move_on_after(10):
-                while not front.counts.refused["slow"] >= 4:
+                while not gateway.counts.refused["slow"] >= 4:
                     await client.send(b"G")
                     await trio.sleep(0.05)
             assert trio.current_time() - began_s < 10
             # One that says nothing at all is told nothing.
-            assert await (await front.connect()).rest() == b""
+            assert await (await gateway.connect()).read_to_eof() == b""
 
 
-async def test_one_client_has_no_more_than_its_part() -> None:
+async def test_connections_per_client_are_limited() -> None:
     sites = MemorySites()
-    async with door(sites, client_connections_max=3) as front:
-        clients = [await front.connect() for _ in range(3)]
-        await until(lambda: front.counts.open_connections == 3)
-        status, headers, _ = await (await front.connect()).answer()
+    async with run_gateway(sites, client_connections_max=3) as gateway:
+        clients = [await gateway.connect() for _ in range(3)]
+        await until(lambda: gateway.counts.open_connections == 3)
+        status, headers, _ = await (await gateway.connect()).read_response()
         assert (status, headers["retry-after"]) == (503, "2")
-        assert front.counts.refused["connections"] == 1
+        assert gateway.counts.refused["connections"] == 1
         await clients[0].stream.aclose()
-        await until(lambda: front.counts.open_connections == 2)
-        client = await front.connect()
+        await until(lambda: gateway.counts.open_connections == 2)
+        client = await gateway.connect()
         await client.send(HIDDEN.encode())
-        assert (await client.answer())[0] == 404
+        assert (await client.read_response())[0] == 404
 
 
-async def test_front_ends_are_not_one_client() -> None:
-    async with door(MemorySites(), client_connections_max=1, front_ends=("127.0.0.0/8",)) as front:
-        for client in [await front.connect() for _ in range(5)]:
+async def test_reverse_proxies_are_exempt_from_per_client_limit() -> None:
+    async with run_gateway(MemorySites(), client_connections_max=1, front_ends=("127.0.0.0/8",)) as gateway:
+        for client in [await gateway.connect() for _ in range(5)]:
             await client.send(HIDDEN.encode())
-            assert (await client.answer())[0] == 404
+            assert (await client.read_response())[0] == 404
 
 
-async def test_idle_connections_make_room_for_new_ones() -> None:
-    async with door(MemorySites(), connections_max=8, client_connections_max=100) as front:
-        clients = [await front.connect() for _ in range(20)]
+async def test_idle_connections_are_closed_for_new_ones() -> None:
+    async with run_gateway(MemorySites(), connections_max=8, client_connections_max=100) as gateway:
+        clients = [await gateway.connect() for _ in range(20)]
         await clients[-1].send(HIDDEN.encode())
-        assert (await clients[-1].answer())[0] == 404
-        assert await clients[0].rest() == b""
-        assert front.counts.open_connections <= 8
+        assert (await clients[-1].read_response())[0] == 404
+        assert await clients[0].read_to_eof() == b""
+        assert gateway.counts.open_connections <= 8

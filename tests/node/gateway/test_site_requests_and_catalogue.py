@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from node.base.errors import InvalidConfig, InvalidValue, NotFound
-from node.gateway.proxy.catalogue import Catalogue, follow, read_catalogue
+from node.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
 from node.gateway.proxy.site_builder import build_site, find_faults
 from node.gateway.proxy.site_request import SiteRequest, check, from_headers, host_of, names_site
 from scheduler.model.spec.files import Scratch, Volume
@@ -38,13 +38,13 @@ env = { JAVA_HOME = "/opt/jdk-{jdk}" }
 """
 
 
-def catalogue(folder: Path, text: str = CATALOGUE) -> Catalogue:
-    path = folder / "applications.toml"
+def catalogue(directory: Path, text: str = CATALOGUE) -> Catalogue:
+    path = directory / "applications.toml"
     path.write_text(text)
     return read_catalogue(path)
 
 
-def test_the_hosting_platforms_headers_make_a_site(tmp_path: Path) -> None:
+def test_hosting_platform_headers_build_site(tmp_path: Path) -> None:
     assert names_site(PLATFORM_HEADERS)
     site = build_site(from_headers(PLATFORM_HEADERS), catalogue(tmp_path))
     spec = site.spec
@@ -58,18 +58,18 @@ def test_the_hosting_platforms_headers_make_a_site(tmp_path: Path) -> None:
     validate(spec)
 
 
-def test_hosts_are_as_browsers_ask_for_them(tmp_path: Path) -> None:
+def test_hostnames_are_normalized_as_in_browsers(tmp_path: Path) -> None:
     domains = "*.shop.example, Caf\u00e9.com.br, my_shop.example"
     names = ("*.shop.example", "xn--caf-dma.com.br", "my_shop.example")
     assert from_headers({**PLATFORM_HEADERS, "x-user-domains": domains.encode().decode("latin-1")}).domains == names
-    wish = SiteRequest(backend="b:u:ana:1", user="ana", application="demo", domains=tuple(domains.split(",")))
-    check(wish)
-    assert wish.domains == names
+    site_request = SiteRequest(backend="b:u:ana:1", user="ana", application="demo", domains=tuple(domains.split(",")))
+    check(site_request)
+    assert site_request.domains == names
     site = build_site(SiteRequest(backend="b:u:ana:1", user="ana", application="demo", domains=names[::2]), Catalogue())
     assert dict(site.container.env)["FOFOCA_SITE_HOST"] == "my_shop.example"
 
 
-def test_the_hosting_platforms_spelling_of_the_idle_time_out_counts_too() -> None:
+def test_misspelt_idle_timeout_header_of_hosting_platform_is_accepted() -> None:
     headers = {name: value for name, value in PLATFORM_HEADERS.items() if name != "x-idle-timeout"}
     assert from_headers({**headers, "x-idle-timout": "7"}).idle_minutes == 7
     assert from_headers({**PLATFORM_HEADERS, "x-idle-timout": "5"}).idle_minutes == 5
@@ -77,11 +77,11 @@ def test_the_hosting_platforms_spelling_of_the_idle_time_out_counts_too() -> Non
         from_headers({**PLATFORM_HEADERS, "x-idle-timout": "7"})
 
 
-def test_a_containers_host_name_is_its_backends(tmp_path: Path) -> None:
+def test_container_hostname_derives_from_backend_key(tmp_path: Path) -> None:
     def named(user: str, number: int) -> str:
-        wish = SiteRequest(backend=f"b:u:{user}:{number}", user=user, application="demo")
-        check(wish)
-        spec = build_site(wish, catalogue(tmp_path)).spec
+        site_request = SiteRequest(backend=f"b:u:{user}:{number}", user=user, application="demo")
+        check(site_request)
+        spec = build_site(site_request, catalogue(tmp_path)).spec
         validate(spec)
         return spec.networking.hostname
 
@@ -90,7 +90,7 @@ def test_a_containers_host_name_is_its_backends(tmp_path: Path) -> None:
     assert len(named("x" * 32, 9999)) <= 63
 
 
-def test_the_first_instances_are_always_on_as_many_as_are_wished_or_the_application_says(tmp_path: Path) -> None:
+def test_first_min_instances_are_always_on(tmp_path: Path) -> None:
     apps = catalogue(tmp_path, CATALOGUE + "min_instances = 1\n")
 
     def always_on(number: int, **more: str) -> bool:
@@ -102,7 +102,7 @@ def test_the_first_instances_are_always_on_as_many_as_are_wished_or_the_applicat
     assert not always_on(1, **{"x-min-instances": "0"})
 
 
-def test_instances_keep_apart_and_one_alone_costs_no_word_about_it(tmp_path: Path) -> None:
+def test_anti_affinity_is_set_only_for_multiple_instances(tmp_path: Path) -> None:
     def placement(number: int, **more: str) -> Placement:
         headers = {**PLATFORM_HEADERS, "x-backend": f"b:u:shimoo:{number}", "x-instance": str(number), **more}
         spec = build_site(from_headers(headers), catalogue(tmp_path)).spec
@@ -115,12 +115,12 @@ def test_instances_keep_apart_and_one_alone_costs_no_word_about_it(tmp_path: Pat
     assert placement(1, **{"x-min-instances": "2"}) == apart
 
 
-def test_the_home_of_a_site_is_the_applications_home(tmp_path: Path) -> None:
+def test_home_variable_points_to_mounted_home(tmp_path: Path) -> None:
     site = build_site(from_headers(PLATFORM_HEADERS), catalogue(tmp_path))
     assert dict(site.spec.env)["HOME"] == site.spec.files.volumes[0].target == "/home/shimoo"
 
 
-def test_an_application_with_a_health_path_is_restarted_when_it_is_not_well(tmp_path: Path) -> None:
+def test_health_path_becomes_http_health_check(tmp_path: Path) -> None:
     text = CATALOGUE + 'health_path = "/ok"\nhealth_interval = "20s"\nready_timeout = "45s"\n'
     site = build_site(from_headers(PLATFORM_HEADERS), catalogue(tmp_path, text))
     validate(site.spec)
@@ -130,21 +130,19 @@ def test_an_application_with_a_health_path_is_restarted_when_it_is_not_well(tmp_
     assert (health.http.port, health.http.path, health.interval_s, health.start_period_s) == (8080, "/ok", 20, 45)
 
 
-def test_an_application_has_a_time_out_and_a_disk_of_its_own(tmp_path: Path) -> None:
+def test_application_has_own_timeout_and_scratch_space(tmp_path: Path) -> None:
     known = catalogue(tmp_path, CATALOGUE + 'answer_timeout = "10m"\ntmp = "1G"\n')
-    assert (known.answer_timeout_s("tomcat8;jdk=8", 60.0), known.answer_timeout_s("demo", 60.0)) == (600.0, 60.0)
+    assert (known.response_timeout_s("tomcat8;jdk=8", 60.0), known.response_timeout_s("demo", 60.0)) == (600.0, 60.0)
     site = build_site(from_headers(PLATFORM_HEADERS), known)
     assert site.spec.files.scratch == Scratch(1 << 30, "/tmp")
     validate(site.spec)
 
 
-async def test_a_changed_catalogue_counts_at_once_and_a_wrong_one_changes_nothing(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+async def test_catalogue_is_reloaded_and_invalid_change_is_ignored(tmp_path: Path, autojump_clock: object) -> None:
     known = catalogue(tmp_path)
     path = tmp_path / "applications.toml"
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(follow, known, str(path))
+        nursery.start_soon(reload_on_change, known, str(path))
         for text, names in (
             (CATALOGUE.replace("tomcat8]", "tomcat9]"), ["demo", "tomcat9"]),
             ("[app.x]\nport = 'no'", ["demo", "tomcat9"]),
@@ -157,14 +155,14 @@ async def test_a_changed_catalogue_counts_at_once_and_a_wrong_one_changes_nothin
         nursery.cancel_scope.cancel()
 
 
-def test_the_example_catalogue_is_good() -> None:
+def test_example_catalogue_is_valid() -> None:
     apps = read_catalogue(Path(__file__).parents[3] / "docs/examples/door/applications.toml")
     assert not find_faults(apps)
     for name in apps.names():
         validate(build_site(SiteRequest(backend="b:u:ana:1", user="ana", application=name, home="p/ana"), apps).spec)
 
 
-def test_what_is_left_out_is_the_catalogues(tmp_path: Path) -> None:
+def test_omitted_values_come_from_catalogue(tmp_path: Path) -> None:
     few = {name: PLATFORM_HEADERS[name] for name in ("x-user", "x-backend", "x-application")}
     site = build_site(from_headers(few), catalogue(tmp_path), host="shimoo.com.br")
     assert (site.idle_s, site.spec.limit.memory_bytes, site.spec.limit.cpu_milli) == (300, 128 << 20, 0)
@@ -201,19 +199,19 @@ def test_what_is_left_out_is_the_catalogues(tmp_path: Path) -> None:
         ("x-realhost", "a b"),
     ],
 )
-def test_a_wrong_header_is_named(header: str, value: str) -> None:
+def test_invalid_header_is_named(header: str, value: str) -> None:
     with pytest.raises(InvalidValue) as raised:
         from_headers({**PLATFORM_HEADERS, header: value})
     assert raised.value.field.lower() == header
 
 
 @pytest.mark.parametrize("header", ["x-backend", "x-user", "x-application"])
-def test_a_missing_header_is_named(header: str) -> None:
+def test_missing_header_is_named(header: str) -> None:
     with pytest.raises(InvalidValue, match="(?i)" + header):
         from_headers({name: value for name, value in PLATFORM_HEADERS.items() if name != header})
 
 
-def test_the_host_that_was_asked_for_counts_beside_those_that_were_declared(tmp_path: Path) -> None:
+def test_requested_hostname_is_added_to_declared_ones(tmp_path: Path) -> None:
     def hosts(host: str, **more: str) -> tuple[str, ...]:
         return build_site(from_headers({**PLATFORM_HEADERS, **more}), catalogue(tmp_path), host=host).hosts
 
@@ -222,17 +220,17 @@ def test_the_host_that_was_asked_for_counts_beside_those_that_were_declared(tmp_
     assert hosts("[::1]", **{"x-user-domains": "", "x-realhost": ""}) == ()
 
 
-def test_a_site_request_in_json_is_checked_like_headers() -> None:
+def test_json_site_request_is_validated_like_headers() -> None:
     check(SiteRequest(backend="b:u:shimoo:1", user="shimoo", application="demo"))
     with pytest.raises(InvalidValue, match="memory_mib"):
         check(SiteRequest(backend="b:u:shimoo:1", user="shimoo", application="demo", memory_mib=0))
 
 
-def test_hosts_lose_their_ports_and_capitals() -> None:
+def test_hostname_is_lowercased_and_stripped_of_port() -> None:
     assert [host_of(text) for text in ("A.br:8080", "a.br.", "a.br")] == ["a.br"] * 3
 
 
-def test_options_are_those_of_the_catalogue(tmp_path: Path) -> None:
+def test_application_options_must_match_catalogue(tmp_path: Path) -> None:
     apps = catalogue(tmp_path)
     assert apps.choose("tomcat8").options == {"jdk": "11"}
     assert apps.choose("demo;port=9000").port == 9000
@@ -261,12 +259,12 @@ def test_options_are_those_of_the_catalogue(tmp_path: Path) -> None:
         ("not toml", "catalogue"),
     ],
 )
-def test_a_wrong_catalogue_names_what_is_wrong(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_catalogue_names_the_error(tmp_path: Path, text: str, why: str) -> None:
     with pytest.raises(InvalidConfig, match=why):
         catalogue(tmp_path, text)
 
 
-def test_applications_whose_containers_could_not_start_are_found(tmp_path: Path) -> None:
+def test_find_faults_reports_applications_that_cannot_start(tmp_path: Path) -> None:
     wrong = 'memory = "512"\ncpu_limit = "0,5"\nhome = "home"\noptions = { v = ["8", "11+b"] }\n'
     apps = catalogue(tmp_path, f'[app.x]\nimage = "a-{{v}}"\nport = 80\n{wrong}')
     assert [fault.field.removeprefix("app.x.") for fault in find_faults(apps)] == [
@@ -277,7 +275,7 @@ def test_applications_whose_containers_could_not_start_are_found(tmp_path: Path)
     ]
 
 
-def test_an_applications_work_by_the_clock_is_every_sites_and_an_option_may_say_how_often(tmp_path: Path) -> None:
+def test_application_cron_applies_to_sites_with_interval_from_option(tmp_path: Path) -> None:
     text = CATALOGUE.replace("options = { ", 'options = { cron = ["0", "1h"], ')
     apps = catalogue(tmp_path, text + 'cron = ["wp-cron", "{jdk}"]\ncron_every = "{cron}"\n')
     assert not find_faults(apps)

@@ -10,7 +10,7 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.lab import administrator, cleanup, configuration, host_process, layout, state, status
-from node.lab.configuration import Endpoint, NodeShape
+from node.lab.configuration import NodeEndpoint, NodeShape
 from node.lab.errors import LabFailure
 from node.lab.state import Lab, LabNode
 
@@ -27,7 +27,7 @@ def node(name: str = "n1", **changes: object) -> LabNode:
     return LabNode(**{**known, "data": "/d", "config": "/c", "log": "/l", "netns": "", **changes})  # type: ignore[arg-type]
 
 
-def test_a_lab_knows_its_own_namespaces_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_recognizes_only_its_own_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [name for name in ("fofoca-n1", "fofoca-fab", "fofoca-n12", "fofoca-nx", "fofoca-t-n1", "n1", "fofoca-")
             if layout.is_namespace(name)] == ["fofoca-n1", "fofoca-fab", "fofoca-n12"]  # fmt: skip
     monkeypatch.setenv("FOFOCA_LAB", "t")
@@ -37,26 +37,26 @@ def test_a_lab_knows_its_own_namespaces_only(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("name", ["../x", "A", "1a", "a" * 13, "a-b", "a/b"])
-def test_a_labs_name_is_no_path(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_invalid_lab_name_is_rejected(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("FOFOCA_LAB", name)
     with pytest.raises(InvalidValue, match="FOFOCA_LAB"):
-        layout.state_folder()
+        layout.state_directory()
 
 
-def test_a_home_too_deep_for_a_socket_is_left_for_a_shorter_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shorter_directory_is_used_if_socket_path_would_be_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/home/" + "x" * 100)
-    longest = layout.data_folder() / "n200" / "run" / "api.sock"
+    longest = layout.data_directory() / "n200" / "run" / "api.sock"
     assert len(os.fsencode(longest)) <= layout.SOCKET_PATH_BYTES_MAX
 
 
-def test_a_record_comes_back_as_it_was_and_is_nobody_elses() -> None:
+def test_state_file_round_trips_and_is_private() -> None:
     lab = Lab(runtime="lxc", isolated=True, token="secret", nodes=(node("n1"), node("n2")), owner_uid=0)
     state.store(lab)
     assert state.load() == lab
     assert state.path().stat().st_mode & 0o077 == 0
 
 
-def test_an_agent_that_has_ended_is_named_with_the_end_of_its_log(tmp_path: Path) -> None:
+def test_exited_agent_is_reported_with_tail_of_its_log(tmp_path: Path) -> None:
     log = tmp_path / "n2.log"
     log.write_text("first\netcd does not start\n")
     with pytest.raises(LabFailure, match="agent of n2 ended") as failure:
@@ -64,7 +64,7 @@ def test_an_agent_that_has_ended_is_named_with_the_end_of_its_log(tmp_path: Path
     assert failure.value.details[-1] == "etcd does not start"
 
 
-def test_a_lab_goes_on_after_its_keys_were_changed() -> None:
+def test_lab_remains_usable_after_key_change() -> None:
     from node.base.security.keys import read_keys
     from node.base.security.tokens import Tokens
 
@@ -82,20 +82,20 @@ def test_a_lab_goes_on_after_its_keys_were_changed() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"nodes": 3}', '{"nodes": [], "unknown": 1}'])
-def test_a_damaged_record_is_no_lab(text: str) -> None:
+def test_corrupt_state_file_loads_as_no_lab(text: str) -> None:
     state.path().parent.mkdir(parents=True)
     state.path().write_text(text)
     assert state.load() is None
 
 
-def test_a_process_with_a_keepers_number_is_no_keeper() -> None:
+def test_reused_pid_is_not_mistaken_for_host_process() -> None:
     me = os.getpid()
     assert state.is_on(node(keeper_pid=me, keeper_start_ticks=state.start_ticks(me)))
     assert not state.is_on(node(keeper_pid=me, keeper_start_ticks=1))
     assert not state.is_on(node())
 
 
-def test_an_agents_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_agent_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_process, "LOG_BYTES_MAX", 100)
     log = host_process.BoundedLog(tmp_path / "n1.log")
     for number in range(100):
@@ -106,22 +106,22 @@ def test_an_agents_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert files[0].read_bytes().endswith(b"line 099\n")
 
 
-def test_an_agents_configuration_is_one_the_agent_takes(tmp_path: Path) -> None:
+def test_generated_agent_configuration_is_valid(tmp_path: Path) -> None:
     from node.base.config import agent
     from node.base.security.keys import create_key
 
     key = tmp_path / "key"
     create_key(key)
-    one = node(
+    lab_node = node(
         config=str(tmp_path / "n1.toml"),
         data=str(tmp_path / "n1"),
         api_socket=str(tmp_path / "n1" / "run" / "api.sock"),
     )
-    places = [
-        Endpoint("127.0.0.1", 1000 + number, 2000 + number, 3000 + number, 4000 + 2 * number) for number in range(5)
+    endpoints = [
+        NodeEndpoint("127.0.0.1", 1000 + number, 2000 + number, 3000 + number, 4000 + 2 * number) for number in range(5)
     ]
-    configuration.write(one, places[0], places, NodeShape(1500, 1 << 28, 2.0, 1.5), "process", key)
-    read = agent.load(Path(one.config))
+    configuration.write(lab_node, endpoints[0], endpoints, NodeShape(1500, 1 << 28, 2.0, 1.5), "process", key)
+    read = agent.load(Path(lab_node.config))
     assert (read.node_name, read.node.number) == ("n1", 1)
     assert (read.door.listen, read.door.front_ends) == ("127.0.0.1:3000", ("127.0.0.0/8",))
     assert read.cluster.seeds == ("127.0.0.1:2001", "127.0.0.1:2002", "127.0.0.1:2003")
@@ -133,5 +133,5 @@ def test_an_agents_configuration_is_one_the_agent_takes(tmp_path: Path) -> None:
     assert read.runtime.cgroup_root == "fofoca-lab/n1"
 
 
-def test_a_lab_that_was_never_up_leaves_no_remains() -> None:
-    assert list(cleanup.remains()) == []
+def test_lab_that_never_started_has_no_leftovers() -> None:
+    assert list(cleanup.leftovers()) == []

@@ -36,7 +36,7 @@ class FakeEtcd:
     def __init__(self) -> None:
         self.keys: dict[bytes, tuple[bytes, str]] = {}
         self.leases: dict[str, float] = {}
-        self.lasts_s: dict[str, int] = {}
+        self.ttl_s: dict[str, int] = {}
         self.calls: list[tuple[str, Mapping[str, Any]]] = []
         self.before: Callable[[str, Mapping[str, Any]], None] = lambda path, body: None
         self.after: Callable[[str, Mapping[str, Any]], None] = lambda path, body: None
@@ -48,11 +48,11 @@ class FakeEtcd:
     async def call(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         self.before(path, body)
-        answer = self.carry_out(path, body)
+        response = self.execute(path, body)
         self.after(path, body)
-        return answer
+        return response
 
-    def carry_out(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    def execute(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
         self.calls.append((path, body))
         self._expire()
         kind = path.rpartition("/")[2]
@@ -64,9 +64,9 @@ class FakeEtcd:
 
     def _expire(self) -> None:
         now = trio.current_time()
-        gone = {lease for lease, end_s in self.leases.items() if end_s <= now}
-        self.leases = {lease: end_s for lease, end_s in self.leases.items() if lease not in gone}
-        self.keys = {key: each for key, each in self.keys.items() if each[1] not in gone}
+        expired = {lease for lease, end_s in self.leases.items() if end_s <= now}
+        self.leases = {lease: end_s for lease, end_s in self.leases.items() if lease not in expired}
+        self.keys = {key: each for key, each in self.keys.items() if each[1] not in expired}
 
     def _txn(self, body: Mapping[str, Any]) -> dict[str, Any]:
         branches = [body.get(name, []) for name in ("compare", "success", "failure")]
@@ -75,7 +75,7 @@ class FakeEtcd:
         values = sum(len(_bytes(each["requestPut"], "value")) for each in body["success"] if "requestPut" in each)
         if values > REQUEST_BYTES_MAX:
             raise EtcdError("etcdserver: request is too large", 3)
-        _refuse_twice(body["success"])
+        _reject_duplicate_keys(body["success"])
         succeeded = all(self._holds(each) for each in body.get("compare", []))
         done = [self._operate(each) for each in body["success" if succeeded else "failure"]]
         return {"succeeded": True, "responses": done} if succeeded else {"responses": done}
@@ -106,22 +106,22 @@ class FakeEtcd:
 
     def _range(self, body: Mapping[str, Any]) -> dict[str, Any]:
         keys = self._within(body)
-        shown = keys[: int(body.get("limit", "0")) or None]
-        rows = [{"key": _text(key), "value": _text(self.keys[key][0])} for key in shown]
-        return {"header": {"revision": "1"}, "kvs": rows, "more": len(shown) < len(keys)}
+        page = keys[: int(body.get("limit", "0")) or None]
+        rows = [{"key": _text(key), "value": _text(self.keys[key][0])} for key in page]
+        return {"header": {"revision": "1"}, "kvs": rows, "more": len(page) < len(keys)}
 
     def _grant(self, body: Mapping[str, Any]) -> dict[str, Any]:
         self._leases += 1
-        self.lasts_s[str(self._leases)] = int(body["TTL"])
+        self.ttl_s[str(self._leases)] = int(body["TTL"])
         self.leases[str(self._leases)] = trio.current_time() + int(body["TTL"])
         return {"ID": str(self._leases), "TTL": body["TTL"]}
 
     def _keepalive(self, body: Mapping[str, Any]) -> dict[str, Any]:
         if body["ID"] not in self.leases:
             return {"result": {"ID": body["ID"]}}
-        lasts_s = self.lasts_s[body["ID"]]
-        self.leases[body["ID"]] = trio.current_time() + lasts_s
-        return {"result": {"ID": body["ID"], "TTL": str(lasts_s)}}
+        ttl_s = self.ttl_s[body["ID"]]
+        self.leases[body["ID"]] = trio.current_time() + ttl_s
+        return {"result": {"ID": body["ID"], "TTL": str(ttl_s)}}
 
     def _revoke(self, body: Mapping[str, Any]) -> dict[str, Any]:
         self.leases[body["ID"]] = 0.0
@@ -129,7 +129,7 @@ class FakeEtcd:
         return {}
 
 
-def _refuse_twice(operations: list[Mapping[str, Any]]) -> None:
+def _reject_duplicate_keys(operations: list[Mapping[str, Any]]) -> None:
     """As etcd does: no key is set twice, or set and removed, in one transaction."""
     set_keys = [_bytes(each["requestPut"], "key") for each in operations if "requestPut" in each]
     if len(set_keys) != len(set(set_keys)):
@@ -145,9 +145,9 @@ def _refuse_twice(operations: list[Mapping[str, Any]]) -> None:
 class RealEtcd:
     """One etcd of the test's own, on loopback, its data in the test's folder."""
 
-    def __init__(self, folder: Path, tls: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, tls: Sequence[str] = ()) -> None:
         """`tls`: etcd's options for certificates; with them its URL is https, and it is healthy once it says so."""
-        self.folder = folder
+        self.directory = directory
         self._tls = tls
         self.client_port, self._peer_port = _free_ports(2)
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.client_port}"
@@ -156,16 +156,16 @@ class RealEtcd:
     def start(self) -> None:
         assert ETCD is not None
         peer = f"http://127.0.0.1:{self._peer_port}"
-        with (self.folder / "etcd.log").open("ab") as log:
+        with (self.directory / "etcd.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [ETCD, "--name", "test", "--data-dir", str(self.folder / "etcd"), "--log-outputs", "stderr",
+                [ETCD, "--name", "test", "--data-dir", str(self.directory / "etcd"), "--log-outputs", "stderr",
                  "--listen-client-urls", self.url, "--advertise-client-urls", self.url, "--listen-peer-urls", peer,
                  "--initial-advertise-peer-urls", peer, "--initial-cluster", f"test={peer}", *self._tls],
                 stdout=log, stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self._healthy():
-            assert time.monotonic() < deadline, (self.folder / "etcd.log").read_text()[-3000:]
+            assert time.monotonic() < deadline, (self.directory / "etcd.log").read_text()[-3000:]
             time.sleep(0.1)
 
     def stop(self) -> None:
@@ -176,7 +176,7 @@ class RealEtcd:
 
     def _healthy(self) -> bool:
         if self._tls:
-            return "serving client" in (self.folder / "etcd.log").read_text()
+            return "serving client" in (self.directory / "etcd.log").read_text()
         try:
             return httpx.get(self.url + "/health", timeout=2, trust_env=False).json().get("health") == "true"
         except (httpx.HTTPError, ValueError):

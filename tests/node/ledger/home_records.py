@@ -6,9 +6,9 @@ from pathlib import Path
 
 import trio
 
-from node.ledger.etcd.client import EtcdAccess, EtcdGateway
+from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.etcd.ledger import EtcdLedger
-from node.ledger.home_record import HomeRecord, Place
+from node.ledger.home_record import HomeRecord, RecordLocator
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import HOST_LOCAL_TABLES
@@ -18,7 +18,7 @@ PREFIX = "/fofoca/test/homes/n1/"
 ACCESS = EtcdAccess(urls=("http://127.0.0.1:1",), cluster="one")
 
 
-class Wanted:
+class FakeLedgerLocation:
     """Where the record belongs, until a test says otherwise."""
 
     def __init__(self, etcd: EtcdAccess | None) -> None:
@@ -26,36 +26,41 @@ class Wanted:
         self.settled: list[EtcdAccess | None] = []
         self._changed = trio.Event()
 
-    async def elsewhere(self, than: EtcdAccess | None) -> EtcdAccess | None:
-        while self.etcd == than:
+    async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
+        while self.etcd == current:
             await self._changed.wait()
         return self.etcd
 
-    def gateway(self) -> EtcdGateway:
+    def client(self) -> EtcdClient:
         raise NotImplementedError  # the etcd is the test's
 
-    def settle(self, etcd: EtcdAccess | None) -> None:
+    def mark_stored(self, etcd: EtcdAccess | None) -> None:
         self.settled.append(etcd)
 
-    def want(self, etcd: EtcdAccess | None) -> None:
+    def move_to(self, etcd: EtcdAccess | None) -> None:
         self.etcd = etcd
         self._changed.set()
         self._changed = trio.Event()
 
 
 async def home_record(
-    folder: Path, etcd: FakeEtcd, place: Place | None = None, *, node: str = "n1", accept_loss: bool = False
+    directory: Path,
+    etcd: FakeEtcd,
+    location: RecordLocator | None = None,
+    *,
+    node: str = "n1",
+    accept_loss: bool = False,
 ) -> HomeRecord:
     """Open the record of n1 on a host; another `node` stands in for it."""
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
         return await EtcdLedger.open(
-            etcd, PREFIX, node, folder / "etcd.lock", stand_in=node != "n1", patience_s=0.0 if node != "n1" else 30.0
+            etcd, PREFIX, node, directory / "etcd.lock", failover=node != "n1", timeout_s=0.0 if node != "n1" else 30.0
         )
 
-    folder.mkdir(exist_ok=True)
-    file = await SqliteLedger.open(folder / "ledger.db", HOST_LOCAL_TABLES)
-    spare = SpaceReserve(folder / "ledger.spare")
+    directory.mkdir(exist_ok=True)
+    file = await SqliteLedger.open(directory / "ledger.db", HOST_LOCAL_TABLES)
+    spare = SpaceReserve(directory / "ledger.spare")
     return await HomeRecord.open(
-        file, spare, place or Wanted(ACCESS), open_etcd, stand_in=node != "n1", accept_loss=accept_loss
+        file, spare, location or FakeLedgerLocation(ACCESS), open_etcd, failover=node != "n1", accept_loss=accept_loss
     )

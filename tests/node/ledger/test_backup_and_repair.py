@@ -32,7 +32,7 @@ async def jobs_of(path: Path) -> dict[str, bytes]:
     return dict((await content_of(path)).get(JOBS, {}))
 
 
-async def filled(path: Path, jobs: int, size: int = 500) -> Content:
+async def fill_ledger(path: Path, jobs: int, size: int = 500) -> Content:
     path.parent.mkdir(exist_ok=True)
     ledger = await SqliteLedger.open(path)
     for number in range(jobs):
@@ -43,7 +43,7 @@ async def filled(path: Path, jobs: int, size: int = 500) -> Content:
     return content
 
 
-async def test_a_backup_made_at_work_has_every_commit_and_says_what_it_is(tmp_path: Path) -> None:
+async def test_online_backup_contains_every_commit_and_its_origin(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     for number in range(5):
         await ledger.commit([job(JOB + 1000 * number), Put(ALLOCATIONS, f"{number}", b"of the host")])
@@ -59,9 +59,9 @@ async def test_a_backup_made_at_work_has_every_commit_and_says_what_it_is(tmp_pa
     assert not (tmp_path / "backup-wal").exists()
 
 
-async def test_a_backup_is_put_back_and_the_former_ledger_is_kept(tmp_path: Path) -> None:
+async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) -> None:
     path, saved = tmp_path / "n7" / "ledger.db", tmp_path / "backup"
-    await filled(path, 3)
+    await fill_ledger(path, 3)
     ledger = await SqliteLedger.open(path)
     await ledger.copy(saved, origin("backup", "n7"))
     with pytest.raises(LedgerLocked, match="stop it"):
@@ -84,7 +84,7 @@ async def test_a_backup_is_put_back_and_the_former_ledger_is_kept(tmp_path: Path
     assert await jobs_of(path) == before
 
 
-async def test_the_files_of_a_killed_agent_are_a_backup_with_their_log(tmp_path: Path) -> None:
+async def test_files_of_killed_agent_including_wal_are_valid_backup(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     await ledger.commit([job(JOB)])
     shutil.copytree(tmp_path, tmp_path / "copied")
@@ -102,9 +102,9 @@ async def test_the_files_of_a_killed_agent_are_a_backup_with_their_log(tmp_path:
         ("damaged", "not as they were written|disk image|rowid|missing from index"),
     ],
 )
-async def test_what_is_no_whole_backup_is_refused_by_name(tmp_path: Path, content: object, why: str) -> None:
+async def test_invalid_backup_is_rejected_with_reason(tmp_path: Path, content: object, why: str) -> None:
     path, saved = tmp_path / "n7" / "ledger.db", tmp_path / "backup"
-    before = await filled(path, 30)
+    before = await fill_ledger(path, 30)
     if isinstance(content, str):
         shutil.copyfile(path, saved)
         whole = saved.read_bytes()
@@ -120,20 +120,20 @@ async def test_what_is_no_whole_backup_is_refused_by_name(tmp_path: Path, conten
     assert await content_of(path) == before
 
 
-async def test_a_whole_ledger_needs_no_repair(tmp_path: Path) -> None:
+async def test_intact_ledger_needs_no_repair(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
-    content = await filled(path, 3)
+    content = await fill_ledger(path, 3)
     assert repair(path, "n7", used=True, accept_loss=True).why == ""
     assert await content_of(path) == content
     assert repair(tmp_path / "new.db", "n7", used=False, accept_loss=False).why == ""
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_of_a_damaged_ledger_all_is_kept_but_what_was_hit(tmp_path: Path, seed: int) -> None:
+async def test_repair_recovers_all_undamaged_rows(tmp_path: Path, seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
     path = tmp_path / "ledger.db"
-    content = await filled(path, 60)
+    content = await fill_ledger(path, 60)
     pages = path.stat().st_size // 4096
     hit = 0 if seed == 0 else rng.randrange(pages)
     overwrite(path, hit * 4096 + (30 if seed == 0 else 0), rng.randbytes(40))
@@ -143,24 +143,24 @@ async def test_of_a_damaged_ledger_all_is_kept_but_what_was_hit(tmp_path: Path, 
         pass
     else:
         return  # a page that nobody uses
-    asked = repair(path, "n7", used=True, accept_loss=False)
-    assert asked.why
-    assert asked.former is None
+    dry_run = repair(path, "n7", used=True, accept_loss=False)
+    assert dry_run.why
+    assert dry_run.former is None
     done = repair(path, "n7", used=True, accept_loss=True)
-    assert done.rows == asked.rows
-    kept = await content_of(path, used=True)
-    assert len(kept[JOBS]) >= 60 - 8, "about a page of rows"
-    assert kept[JOBS].items() <= content[JOBS].items()
-    assert {f"{JOBS}/{key}" for key in content[JOBS].keys() - kept[JOBS].keys()} <= set(done.lost)
-    assert kept["agent"] == {"number": b"7"}
-    kept_origin = read_origin(kept)
-    assert kept_origin is not None
-    assert kept_origin.why == "repair"
+    assert done.rows == dry_run.rows
+    recovered = await content_of(path, used=True)
+    assert len(recovered[JOBS]) >= 60 - 8, "about a page of rows"
+    assert recovered[JOBS].items() <= content[JOBS].items()
+    assert {f"{JOBS}/{key}" for key in content[JOBS].keys() - recovered[JOBS].keys()} <= set(done.lost)
+    assert recovered["agent"] == {"number": b"7"}
+    recovered_origin = read_origin(recovered)
+    assert recovered_origin is not None
+    assert recovered_origin.why == "repair"
     assert done.former is not None
     assert done.former.exists()
 
 
-async def test_an_emptied_file_beside_a_log_gives_back_what_the_log_has(tmp_path: Path) -> None:
+async def test_repair_of_emptied_file_recovers_rows_from_wal(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     await ledger.commit([job(JOB)])
     shutil.copytree(tmp_path, tmp_path / "killed")
@@ -176,7 +176,7 @@ async def test_an_emptied_file_beside_a_log_gives_back_what_the_log_has(tmp_path
     assert read_origin(await content_of(path, used=True)) is not None
 
 
-async def test_rows_that_say_nothing_are_named_and_left_out(tmp_path: Path) -> None:
+async def test_repair_lists_and_drops_undecodable_rows(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     ledger = await SqliteLedger.open(path)
     await ledger.commit([job(JOB), Put(JOBS, "6007", b"junk"), Put(META, "sequence", b"\xff")])

@@ -18,13 +18,13 @@ from scheduler.model.actions import Delete, Put
 COMMITS = 40
 
 
-class Killed:
+class KilledLedger:
     """The files of a ledger whose agent was killed, and what it held."""
 
-    def __init__(self, folder: Path, content: Content, early: bytes) -> None:
-        self.path = folder / "ledger.db"
-        self.log = folder / "ledger.db-wal"
-        self.lock = folder / "ledger.db.lock"
+    def __init__(self, directory: Path, content: Content, early: bytes) -> None:
+        self.path = directory / "ledger.db"
+        self.log = directory / "ledger.db-wal"
+        self.lock = directory / "ledger.db.lock"
         self.content = content
         self.early = early  # the file itself after an earlier stop, with a single row
 
@@ -37,7 +37,7 @@ async def commit_some(ledger: SqliteLedger, rng: random.Random, commits: int = C
         await ledger.commit([Put("jobs", f"{number}", rng.randbytes(900)), Put("last", "job", b"%d" % number)])
 
 
-async def killed(tmp_path: Path, seed: int = 0) -> Killed:
+async def killed_ledger(tmp_path: Path, seed: int = 0) -> KilledLedger:
     """What lies on the disk while an agent works is what kill -9 leaves."""
     rng = random.Random(seed)
     working = tmp_path / "working"
@@ -54,7 +54,7 @@ async def killed(tmp_path: Path, seed: int = 0) -> Killed:
     shutil.copytree(working, tmp_path / "killed")
     content = await ledger.load()
     await ledger.close()
-    return Killed(tmp_path / "killed", content, early)
+    return KilledLedger(tmp_path / "killed", content, early)
 
 
 async def content_of(path: Path, *, used: bool = False) -> Content:
@@ -71,15 +71,15 @@ def overwrite(path: Path, offset: int, data: bytes = b"\x55" * 8) -> None:
         file.write(data)
 
 
-async def test_after_a_kill_everything_is_there(tmp_path: Path) -> None:
-    ledger = await killed(tmp_path)
+async def test_all_commits_survive_kill(tmp_path: Path) -> None:
+    ledger = await killed_ledger(tmp_path)
     assert len(ledger.log.read_bytes()) > 100_000
     assert await content_of(ledger.path) == ledger.content
 
 
 @pytest.mark.parametrize("share", [0.0, 0.0003, 0.1, 0.5, 0.9, 0.999])
-async def test_a_log_that_was_damaged_anywhere_is_refused_and_left_as_it_is(tmp_path: Path, share: float) -> None:
-    ledger = await killed(tmp_path)
+async def test_wal_damaged_anywhere_is_rejected_and_left_unchanged(tmp_path: Path, share: float) -> None:
+    ledger = await killed_ledger(tmp_path)
     overwrite(ledger.log, int(share * (ledger.log.stat().st_size - 8)))
     before = ledger.files()
     for _ in range(2):  # a service manager starts the agent again and again
@@ -88,8 +88,8 @@ async def test_a_log_that_was_damaged_anywhere_is_refused_and_left_as_it_is(tmp_
         assert ledger.files() == before
 
 
-async def test_a_log_that_is_gone_or_cut_off_is_missed(tmp_path: Path) -> None:
-    ledger = await killed(tmp_path)
+async def test_missing_or_truncated_wal_is_detected(tmp_path: Path) -> None:
+    ledger = await killed_ledger(tmp_path)
     with ledger.log.open("r+b") as file:
         file.truncate(ledger.log.stat().st_size - 5000)
     with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is damaged"):
@@ -100,8 +100,8 @@ async def test_a_log_that_is_gone_or_cut_off_is_missed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("emptied", [True, False])
-async def test_a_file_that_is_emptied_or_gone_is_missed_and_its_log_is_kept(tmp_path: Path, emptied: bool) -> None:
-    ledger = await killed(tmp_path)
+async def test_empty_or_missing_database_is_detected_and_wal_is_preserved(tmp_path: Path, emptied: bool) -> None:
+    ledger = await killed_ledger(tmp_path)
     ledger.path.unlink()
     if emptied:
         ledger.path.touch()
@@ -111,7 +111,7 @@ async def test_a_file_that_is_emptied_or_gone_is_missed_and_its_log_is_kept(tmp_
     assert ledger.log.read_bytes() == log
 
 
-async def test_a_ledger_that_nothing_is_known_of_is_missed_where_an_agent_has_worked(tmp_path: Path) -> None:
+async def test_empty_ledger_without_metadata_is_rejected_in_used_directory(tmp_path: Path) -> None:
     """As the first release left it: its lock says no more than a process number."""
     (tmp_path / "ledger.db").touch()
     (tmp_path / "ledger.db.lock").write_text("1234\n")
@@ -120,34 +120,34 @@ async def test_a_ledger_that_nothing_is_known_of_is_missed_where_an_agent_has_wo
     assert await content_of(tmp_path / "ledger.db") == {}
 
 
-async def test_a_commit_that_was_being_written_is_no_damage(tmp_path: Path) -> None:
-    ledger = await killed(tmp_path)
+async def test_incomplete_last_commit_is_not_treated_as_damage(tmp_path: Path) -> None:
+    ledger = await killed_ledger(tmp_path)
     with ledger.log.open("ab") as file:
         file.write(ledger.log.read_bytes()[32:9000])  # frames with the right salts, which nothing ends
     assert await content_of(ledger.path) == ledger.content
 
 
-async def test_a_ledger_opens_whole_beside_an_older_lock_file(tmp_path: Path) -> None:
+async def test_ledger_opens_intact_with_outdated_lock_file(tmp_path: Path) -> None:
     """A power loss may take the newest words about the ledger, and none of its commits."""
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     lock = tmp_path / "ledger.db.lock"
-    words = [lock.read_bytes()]
+    lock_contents = [lock.read_bytes()]
     for number in range(300):
         await ledger.commit([Put("jobs", str(number % 50), random.randbytes(30_000))])
-        words.append(lock.read_bytes())
+        lock_contents.append(lock.read_bytes())
     content = await ledger.load()
     for number in (0, 1, 5, 100, 200, 290, 300):
         shutil.copytree(tmp_path, tmp_path.with_name(f"{tmp_path.name}-{number}"))
         copy = tmp_path.with_name(f"{tmp_path.name}-{number}")
-        (copy / "ledger.db.lock").write_bytes(words[number])
+        (copy / "ledger.db.lock").write_bytes(lock_contents[number])
         assert await content_of(copy / "ledger.db") == content, number
         shutil.rmtree(copy)
     await ledger.close()
 
 
-async def test_an_older_ledger_put_in_place_by_hand_says_that_it_may_lack_commits(tmp_path: Path) -> None:
+async def test_manually_restored_older_database_is_marked_as_older(tmp_path: Path) -> None:
     """The log of the newer one is not for it: mixed, they would be a state that never was."""
-    ledger = await killed(tmp_path)
+    ledger = await killed_ledger(tmp_path)
     ledger.path.write_bytes(ledger.early)
     content = await content_of(ledger.path)
     assert content["jobs"] == {"1": b"early"}
@@ -158,16 +158,16 @@ async def test_an_older_ledger_put_in_place_by_hand_says_that_it_may_lack_commit
     assert await content_of(ledger.path) == content
 
 
-async def test_a_log_that_somebody_folded_in_who_looked_is_not_missed(tmp_path: Path) -> None:
+async def test_wal_checkpointed_by_external_tool_is_not_reported_missing(tmp_path: Path) -> None:
     """SQLite's tools remove the log of a killed agent when they close the file."""
-    ledger = await killed(tmp_path)
-    with closing(sqlite3.connect(ledger.path)) as looking:
-        assert looking.execute("SELECT count(*) FROM record").fetchone() == (COMMITS + 1,)
+    ledger = await killed_ledger(tmp_path)
+    with closing(sqlite3.connect(ledger.path)) as connection:
+        assert connection.execute("SELECT count(*) FROM record").fetchone() == (COMMITS + 1,)
     assert not ledger.log.exists()
     assert await content_of(ledger.path) == ledger.content
 
 
-async def test_an_old_copy_beside_a_log_that_began_anew_since_is_an_older_ledger(tmp_path: Path) -> None:
+async def test_old_database_with_restarted_wal_is_marked_as_older(tmp_path: Path) -> None:
     """What the log had before is in the file that was replaced, and nowhere else."""
     working = tmp_path / "working"
     working.mkdir()
@@ -190,7 +190,7 @@ async def test_an_old_copy_beside_a_log_that_began_anew_since_is_an_older_ledger
     assert content["jobs"]["7"] != last, "this one is too old for the log"
 
 
-async def test_an_older_ledger_put_back_with_its_log_is_whole_and_says_that_it_is_older(tmp_path: Path) -> None:
+async def test_older_database_restored_with_its_wal_is_intact_and_marked_as_older(tmp_path: Path) -> None:
     working = tmp_path / "working"
     working.mkdir()
     ledger = await SqliteLedger.open(working / "ledger.db")
@@ -212,10 +212,10 @@ async def test_an_older_ledger_put_back_with_its_log_is_whole_and_says_that_it_i
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_eight_bytes_overwritten_anywhere_are_noticed_or_harm_nothing(tmp_path: Path, seed: int) -> None:
+async def test_random_corruption_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
-    ledger = await killed(tmp_path, seed)
+    ledger = await killed_ledger(tmp_path, seed)
     if rng.random() < 0.5:
         await content_of(ledger.path)  # closed in order: the log is folded in
     target = rng.choice([path for path in (ledger.path, ledger.log) if path.exists()])
@@ -229,7 +229,7 @@ async def test_eight_bytes_overwritten_anywhere_are_noticed_or_harm_nothing(tmp_
         assert "ledger.db" in str(error)  # noqa: PT017 (either is right)
 
 
-async def test_rows_written_by_an_agent_that_knows_no_checksums_are_taken(tmp_path: Path) -> None:
+async def test_rows_written_by_release_without_checksums_are_accepted(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     ledger = await SqliteLedger.open(path)
     await ledger.commit([Put("jobs", "1", b"a"), Put("jobs", "2", b"b")])

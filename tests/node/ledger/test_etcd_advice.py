@@ -20,27 +20,27 @@ GOOD: dict[str, Any] = {
 
 
 class Etcd:
-    def __init__(self, **answers: Any) -> None:
-        self._answers = {**GOOD, **answers}
+    def __init__(self, **responses: Any) -> None:
+        self._responses = {**GOOD, **responses}
 
     async def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         kind = path.rpartition("/")[2]
         if kind == "range" and "revision" not in body:
             return {"header": {"revision": "1"}}
-        answer = self._answers[kind]
-        if isinstance(answer, Exception):
-            raise answer
-        return dict(answer)
+        response = self._responses[kind]
+        if isinstance(response, Exception):
+            raise response
+        return dict(response)
 
 
-async def severities(url: str = "https://10.0.0.5:2379", **answers: Any) -> dict[str, Severity]:
-    findings = [each async for each in check.check_etcd(Etcd(**answers), url, "/fofoca")]  # type: ignore[arg-type]
+async def severities(url: str = "https://10.0.0.5:2379", **responses: Any) -> dict[str, Severity]:
+    findings = [each async for each in check.check_etcd(Etcd(**responses), url, "/fofoca")]  # type: ignore[arg-type]
     assert all(each.fix and each.meaning for each in findings if each.severity in (Severity.WARNING, Severity.ERROR))
     return {each.name.removeprefix("etcd "): each.severity for each in findings if each.severity is not Severity.OK}
 
 
-async def test_a_good_etcd_is_fine() -> None:
+async def test_healthy_etcd_has_no_findings() -> None:
     assert await severities() == {}
 
 
@@ -56,17 +56,17 @@ async def test_a_good_etcd_is_fine() -> None:
         ({"status": {**GOOD["status"], "dbSize": str(3 << 30)}}, "history", Severity.WARNING),
     ],
 )
-async def test_what_it_lacks_is_named_with_what_that_means_and_what_to_do(
+async def test_each_problem_is_reported_with_explanation_and_fix(
     lacks: dict[str, Any], name: str, severity: Severity
 ) -> None:
     assert await severities(**lacks) == {name: severity}
 
 
-async def test_a_young_etcd_need_not_have_compacted_itself() -> None:
+async def test_new_etcd_is_not_expected_to_be_compacted() -> None:
     young = {**GOOD["status"], "header": {"revision": "49000"}}
     assert await severities(status=young, range={"kvs": []}) == {}
 
 
 @pytest.mark.parametrize(("url", "good"), [("http://10.0.0.5:2379", False), ("http://127.0.0.1:2379", True)])
-async def test_plain_http_is_for_this_machine_alone(url: str, good: bool) -> None:
+async def test_plain_http_is_accepted_only_on_loopback(url: str, good: bool) -> None:
     assert await severities(url) == ({} if good else {"transport": Severity.WARNING})

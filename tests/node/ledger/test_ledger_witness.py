@@ -24,7 +24,7 @@ def folder(tmp_path: Path) -> Path:
     opened = witness_of(folder)
     assert opened.missing
     opened.renew(5, 1)
-    opened.saw([Put("jobs", "7001", b""), Put("tasks", "9001.0", b""), Delete("jobs", "8001")])
+    opened.on_commit([Put("jobs", "7001", b""), Put("tasks", "9001.0", b""), Delete("jobs", "8001")])
     opened.close()
     return folder
 
@@ -33,12 +33,12 @@ def witness_of(folder: Path) -> LedgerWitness:
     return LedgerWitness(folder / "ledger.witness", folder / "ledger.db")
 
 
-def test_a_restart_finds_everything_as_it_was(folder: Path) -> None:
+def test_plain_restart_is_not_flagged(folder: Path) -> None:
     for sequence in (7, 9):
         witness = witness_of(folder)
-        assert (witness.missing, witness.copied(), witness.sequence) == (False, "", sequence)
+        assert (witness.missing, witness.copy_evidence(), witness.sequence) == (False, "", sequence)
         witness.renew(sequence, 1)
-        witness.saw([Put("jobs", "9001", b"")])
+        witness.on_commit([Put("jobs", "9001", b"")])
         witness.close()
 
 
@@ -53,46 +53,46 @@ def restored(folder: Path) -> None:
     folder.with_name("backup").rename(folder)
 
 
-def test_an_older_copy_that_was_put_over_the_directory_as_it_is_is_noticed(folder: Path, tmp_path: Path) -> None:
+def test_older_copy_written_over_directory_in_place_is_detected(folder: Path, tmp_path: Path) -> None:
     """As by `cp -a backup/. directory`: files keep their inodes, and have what they had."""
     shutil.copytree(folder, tmp_path / "backup")
     witness = witness_of(folder)
     witness.renew(7, 1)
     shutil.copytree(tmp_path / "backup", folder, dirs_exist_ok=True)
-    assert witness_of(folder).copied(), "since then an agent has worked here, though it took no job"
+    assert witness_of(folder).copy_evidence(), "since then an agent has worked here, though it took no job"
     witness = witness_of(folder)
     witness.renew(7, 1)
-    witness.saw([Put("jobs", "8001", b"")])
+    witness.on_commit([Put("jobs", "8001", b"")])
     witness.close()
     shutil.copytree(tmp_path / "backup", folder, dirs_exist_ok=True)
     assert witness_of(folder).sequence == 8, "the ledger knows of job 7 alone"
     witness_of(folder).renew(5000, 1)
-    assert (witness_of(folder).copied(), witness_of(folder).sequence) == ("", 5000)
+    assert (witness_of(folder).copy_evidence(), witness_of(folder).sequence) == ("", 5000)
 
 
 @pytest.mark.parametrize("change", [replaced, restored])
-def test_copies_are_noticed_until_they_are_trusted(change: Callable[[Path], None], folder: Path) -> None:
+def test_copy_is_flagged_until_witness_is_renewed(change: Callable[[Path], None], folder: Path) -> None:
     change(folder)
     witness = witness_of(folder)
-    assert witness.copied()
+    assert witness.copy_evidence()
     witness.renew(7, 1)
     witness.close()
-    assert not witness_of(folder).copied()
+    assert not witness_of(folder).copy_evidence()
 
 
-def test_another_machine_is_noticed(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_machine_is_detected(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "machine-id").write_text("another\n")
     monkeypatch.setattr(module, "MACHINE_ID", tmp_path / "machine-id")
-    assert "another machine" in witness_of(folder).copied()
+    assert "another machine" in witness_of(folder).copy_evidence()
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"7", b"[]", b"{", b"\xff"])
-def test_of_a_broken_file_the_name_still_tells(content: bytes, folder: Path) -> None:
+def test_sequence_is_recovered_from_name_of_corrupt_file(content: bytes, folder: Path) -> None:
     (folder / "ledger.witness.7").write_bytes(content)
     assert (witness_of(folder).missing, witness_of(folder).sequence) == (True, 7)
 
 
-async def test_no_client_hears_of_a_job_that_went_to_a_directory_which_is_gone(folder: Path) -> None:
+async def test_commit_fails_if_data_directory_was_replaced(folder: Path) -> None:
     """It was emptied, replaced, or its disk set back to a snapshot under the running agent."""
     witness = witness_of(folder)
     witness.renew(7, 1)
@@ -101,7 +101,7 @@ async def test_no_client_hears_of_a_job_that_went_to_a_directory_which_is_gone(f
         await WitnessedLedger(MemoryLedger(), witness).commit([Put("jobs", "8001", b"")])
 
 
-async def test_clients_hear_of_a_job_after_the_witness(folder: Path) -> None:
+async def test_witness_is_updated_before_commit_returns(folder: Path) -> None:
     witness = witness_of(folder)
     witness.renew(7, 1)
     ledger = WitnessedLedger(MemoryLedger(), witness)

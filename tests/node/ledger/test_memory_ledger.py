@@ -12,7 +12,7 @@ from scheduler.model.actions import Put
 from tests.node.ledger.memory_ledger import MemoryLedger
 
 
-async def test_a_crash_loses_exactly_what_was_not_acknowledged(autojump_clock: trio.testing.MockClock) -> None:
+async def test_crash_loses_exactly_the_unacknowledged_commits(autojump_clock: trio.testing.MockClock) -> None:
     ledger = MemoryLedger(commit_delay_s=1.0)
     await ledger.commit([Put("t", "early", b"1")])
     outcome: list[str] = []
@@ -32,7 +32,7 @@ async def test_a_crash_loses_exactly_what_was_not_acknowledged(autojump_clock: t
         await ledger.commit([Put("t", "later", b"3")])
 
 
-async def test_a_failed_write_fails_all_that_wait_and_all_that_come(autojump_clock: trio.testing.MockClock) -> None:
+async def test_failed_write_fails_pending_and_future_commits(autojump_clock: trio.testing.MockClock) -> None:
     ledger = MemoryLedger(commit_delay_s=1.0)
     refused: list[int] = []
 
@@ -52,7 +52,7 @@ async def test_a_failed_write_fails_all_that_wait_and_all_that_come(autojump_clo
         await ledger.commit([])
 
 
-async def test_the_queue_is_bounded_and_says_so(
+async def test_full_commit_queue_raises_ledger_overloaded(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr(group_commit, "QUEUE_COMMITS_MAX", 2)

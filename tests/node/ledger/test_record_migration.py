@@ -18,10 +18,10 @@ from node.ledger.protocol import Content, LedgerCorrupt, LedgerElsewhere, Ledger
 from node.ledger.sqlite import database_file
 from scheduler.model.actions import Change, Delete, Put
 from tests.node.ledger.etcd_stores import FakeEtcd
-from tests.node.ledger.home_records import ACCESS, Wanted, home_record
+from tests.node.ledger.home_records import ACCESS, FakeLedgerLocation, home_record
 
 ROWS = 250
-KEPT = 40
+RECENT_JOBS = 40
 """How many rows of the newest commits there are beside the others."""
 
 
@@ -29,27 +29,29 @@ def commit(number: int) -> list[Change]:
     """The changes of one commit, of which a host keeps the last for itself."""
     return [
         Put("jobs", str(number), b"job %d" % number),
-        Delete("jobs", str(number - KEPT)),
+        Delete("jobs", str(number - RECENT_JOBS)),
         Put("meta", "sequence", b"%d" % number),
         Put("allocations", "newest", b"%d" % number),
     ]
 
 
-def after(number: int) -> Content:
+def content_after(number: int) -> Content:
     """What the record has after so many commits."""
-    jobs = {str(each): b"job %d" % each for each in range(max(0, number - KEPT) + 1, number + 1)}
+    jobs = {str(each): b"job %d" % each for each in range(max(0, number - RECENT_JOBS) + 1, number + 1)}
     old = {f"old {each}": b"%d" % each for each in range(ROWS)}
     return {"tasks": old, **({"jobs": jobs, "meta": {"sequence": b"%d" % number}} if number else {})}
 
 
-async def moved(record: HomeRecord, wanted: Wanted, etcd: EtcdAccess | None, meanwhile: Callable[[], Any]) -> None:
+async def migrate(
+    record: HomeRecord, location: FakeLedgerLocation, etcd: EtcdAccess | None, meanwhile: Callable[[], Any]
+) -> None:
     """Let the record go there, while something else goes on."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(record.run)
         record.allow_moves()
-        wanted.want(etcd)
+        location.move_to(etcd)
         with trio.fail_after(60):
-            while record.in_etcd is not (etcd is not None) or not record._group.idle or wanted.settled[-1] != etcd:
+            while record.in_etcd is not (etcd is not None) or not record._group.idle or location.settled[-1] != etcd:
                 await meanwhile()
                 await trio.sleep(0)
         for _ in range(20):
@@ -67,25 +69,25 @@ class PowerCuts:
         self.taken: list[tuple[Path, FakeEtcd, int]] = []
         etcd.before = etcd.after = lambda path, body: self.take(path == "/v3/kv/txn" and bool(body["success"]))
         write_batch = database_file.write_batch
-        self._one = RLock()  # the file is written by a thread
+        self._lock = RLock()  # the file is written by a thread
 
         def watched(*arguments: Any) -> None:
-            with self._one:
+            with self._lock:
                 self.take()
                 write_batch(*arguments)
                 self.take()
 
         monkeypatch.setattr(database_file, "write_batch", watched)
 
-    def take(self, worth_it: bool = True) -> None:
-        if not worth_it:
+    def take(self, needed: bool = True) -> None:
+        if not needed:
             return
-        with self._one:
-            folder = self._host.with_name(f"cut {len(self.taken)}")
-            shutil.copytree(self._host, folder)
+        with self._lock:
+            directory = self._host.with_name(f"cut {len(self.taken)}")
+            shutil.copytree(self._host, directory)
             etcd = FakeEtcd()
             etcd.keys = dict(self._etcd.keys)
-            self.taken.append((folder, etcd, self.acknowledged))
+            self.taken.append((directory, etcd, self.acknowledged))
 
 
 def without_host(rows: Content) -> Content:
@@ -93,59 +95,57 @@ def without_host(rows: Content) -> Content:
 
 
 @pytest.mark.parametrize("to_etcd", [True, False], ids=["to etcd", "to the file"])
-async def test_wherever_the_power_goes_one_place_has_all_that_was_acknowledged(
+async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, to_etcd: bool
 ) -> None:
     etcd, host = FakeEtcd(), tmp_path / "host"
-    begin, end = (None, ACCESS) if to_etcd else (ACCESS, None)
-    wanted = Wanted(begin)
-    record = await home_record(host, etcd, wanted)
-    await record.commit([Put("tasks", key, row) for key, row in after(0)["tasks"].items()])
+    source, target = (None, ACCESS) if to_etcd else (ACCESS, None)
+    location = FakeLedgerLocation(source)
+    record = await home_record(host, etcd, location)
+    await record.commit([Put("tasks", key, row) for key, row in content_after(0)["tasks"].items()])
     cuts = PowerCuts(host, etcd, monkeypatch)
 
-    async def go_on() -> None:
+    async def commit_next() -> None:
         await record.commit(commit(cuts.acknowledged + 1))
         cuts.acknowledged += 1
 
-    await go_on()
-    await moved(record, wanted, end, go_on)
+    await commit_next()
+    await migrate(record, location, target, commit_next)
     monkeypatch.undo()
     etcd.before = etcd.after = lambda path, body: None
     assert record.in_etcd is to_etcd
-    assert wanted.settled == [begin, end]
-    assert without_host(await record.load()) == after(cuts.acknowledged)
+    assert location.settled == [source, target]
+    assert without_host(await record.load()) == content_after(cuts.acknowledged)
     await record.close()
     assert len(cuts.taken) > 50
-    places = set()
-    for number, (folder, its_etcd, acknowledged) in enumerate(cuts.taken[:: max(1, len(cuts.taken) // 150)]):
-        its_etcd.keys = {key: row for key, row in its_etcd.keys.items() if not row[1]}  # leases have run out
-        expected = after(acknowledged), after(acknowledged + 1)
+    locations = set()
+    for number, (directory, snapshot_etcd, acknowledged) in enumerate(cuts.taken[:: max(1, len(cuts.taken) // 150)]):
+        snapshot_etcd.keys = {key: row for key, row in snapshot_etcd.keys.items() if not row[1]}  # leases have run out
+        expected = content_after(acknowledged), content_after(acknowledged + 1)
         try:
-            stand_in = await home_record(tmp_path / f"n2 {number}", its_etcd, node="n2")
+            failover_record = await home_record(tmp_path / f"n2 {number}", snapshot_etcd, node="n2")
         except LedgerElsewhere:
-            stands_in = False
+            took_over = False
         else:
-            stands_in = True
-            assert without_host(await stand_in.load()) in expected
-            await stand_in.close()
-        now = Wanted(ACCESS if number % 2 else None)
-        survivor = await home_record(folder, its_etcd, now)
-        assert survivor.in_etcd is stands_in, "two have the record, or nobody"
+            took_over = True
+            assert without_host(await failover_record.load()) in expected
+            await failover_record.close()
+        now = FakeLedgerLocation(ACCESS if number % 2 else None)
+        survivor = await home_record(directory, snapshot_etcd, now)
+        assert survivor.in_etcd is took_over, "two have the record, or nobody"
         rows = without_host(await survivor.load())
         assert rows in expected, f"cut {number}"
-        places.add(survivor.in_etcd)
+        locations.add(survivor.in_etcd)
         if number % 10 < 2:  # and the next move begins with what this one left
-            await moved(survivor, now, None if survivor.in_etcd else ACCESS, trio.lowlevel.checkpoint)
+            await migrate(survivor, now, None if survivor.in_etcd else ACCESS, trio.lowlevel.checkpoint)
             assert without_host(await survivor.load()) == rows
         await survivor.close()
-    assert places == {True, False}
+    assert locations == {True, False}
 
 
-async def test_an_etcd_that_goes_away_while_rows_are_copied_holds_nobody_up(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
-    etcd, wanted = FakeEtcd(), Wanted(None)
-    record = await home_record(tmp_path, etcd, wanted)
+async def test_etcd_outage_during_copy_does_not_block_commits(tmp_path: Path, autojump_clock: MockClock) -> None:
+    etcd, location = FakeEtcd(), FakeLedgerLocation(None)
+    record = await home_record(tmp_path, etcd, location)
     await record.commit([Put("tasks", str(number), b"") for number in range(ROWS)])
     calls = 0
 
@@ -159,21 +159,21 @@ async def test_an_etcd_that_goes_away_while_rows_are_copied_holds_nobody_up(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(record.run)
         record.allow_moves()
-        wanted.want(ACCESS)
+        location.move_to(ACCESS)
         for number in range(100):
             await record.commit(commit(number))
-            assert record.trouble() is None
+            assert record.write_error() is None
             assert not record.in_etcd
             await trio.sleep(0.5)
         etcd.before = lambda path, body: None
         while not record.in_etcd:  # time goes on by itself while the file is written
             await trio.sleep(1)
-        assert (await record.load())["jobs"].keys() == {str(number) for number in range(100 - KEPT, 100)}
+        assert (await record.load())["jobs"].keys() == {str(number) for number in range(100 - RECENT_JOBS, 100)}
         nursery.cancel_scope.cancel()
     await record.close()
 
 
-async def test_a_record_that_etcd_has_lost_is_told_and_not_begun_anew(tmp_path: Path) -> None:
+async def test_record_lost_by_etcd_is_reported_and_not_recreated(tmp_path: Path) -> None:
     record = await home_record(tmp_path, FakeEtcd())
     await record.commit(commit(1))
     await record.close()
@@ -185,9 +185,9 @@ async def test_a_record_that_etcd_has_lost_is_told_and_not_begun_anew(tmp_path: 
     await record.close()
 
 
-async def test_a_home_that_was_never_protected_asks_no_etcd(tmp_path: Path) -> None:
+async def test_home_that_was_never_highly_available_does_not_contact_etcd(tmp_path: Path) -> None:
     etcd = FakeEtcd()
-    record = await home_record(tmp_path, etcd, Wanted(None))
+    record = await home_record(tmp_path, etcd, FakeLedgerLocation(None))
     await record.commit(commit(1))
     await record.close()
     assert etcd.calls == []
@@ -196,51 +196,51 @@ async def test_a_home_that_was_never_protected_asks_no_etcd(tmp_path: Path) -> N
     assert etcd.keys == {}, "who only looked has left something"
 
 
-async def test_a_stand_in_keeps_a_record_in_its_place_until_the_home_wants_it(tmp_path: Path) -> None:
+async def test_failover_node_leaves_record_in_etcd_until_home_reclaims_it(tmp_path: Path) -> None:
     etcd = FakeEtcd()
     record = await home_record(tmp_path / "n1", etcd)
     await record.commit(commit(1))
     await record.close()
-    wanted = Wanted(ACCESS)
-    stand_in = await home_record(tmp_path / "n2", etcd, wanted, node="n2")
-    assert wanted.settled == [], "that is said of the node's own record"
-    wanted.want(None)
+    location = FakeLedgerLocation(ACCESS)
+    failover_record = await home_record(tmp_path / "n2", etcd, location, node="n2")
+    assert location.settled == [], "that is said of the node's own record"
+    location.move_to(None)
 
-    async def stand() -> None:
-        await stand_in.run()
-        await stand_in.close()
+    async def run_failover() -> None:
+        await failover_record.run()
+        await failover_record.close()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(stand)
+        nursery.start_soon(run_failover)
         with trio.fail_after(60):
             back = await home_record(tmp_path / "n1", etcd)
     assert (await back.load())["jobs"] == {"1": b"job 1"}
     await back.close()
 
 
-def begun(timeline: str, first: int, *sequences: int) -> list[Change]:
+def timeline_rows(timeline: str, first: int, *sequences: int) -> list[Change]:
     """A record of home 7's, whose ids begin there."""
     jobs = [Put("jobs", f"{sequence}007", timeline.encode()) for sequence in sequences]
     tasks = [Put("tasks", f"{sequence}007.0", timeline.encode()) for sequence in sequences]
     return [*jobs, *tasks, Put("meta", "timelines", b'[["%s",%d,0,7]]' % (timeline.encode(), first))]
 
 
-async def test_a_home_that_began_anew_alone_gets_its_record_and_keeps_its_new_jobs(tmp_path: Path) -> None:
+async def test_home_restarted_with_empty_ledger_merges_new_jobs_into_its_record(tmp_path: Path) -> None:
     etcd = FakeEtcd()
     record = await home_record(tmp_path / "old", etcd)
-    await record.commit(begun("old", 1, 1, 2, 3))
+    await record.commit(timeline_rows("old", 1, 1, 2, 3))
     await record.close()
-    wanted = Wanted(None)
-    alone = await home_record(tmp_path / "new", etcd, wanted)
-    await alone.commit(begun("new", 500, 500, 501))
+    location = FakeLedgerLocation(None)
+    alone = await home_record(tmp_path / "new", etcd, location)
+    await alone.commit(timeline_rows("new", 500, 500, 501))
     alone.allow_moves()
-    wanted.want(ACCESS)
+    location.move_to(ACCESS)
     with pytest.raises(ExceptionGroup) as raised:
         await alone.run()
     assert raised.group_contains(LedgerTaken), "an agent starts anew then"
     await alone.close()
     for _ in range(2):
-        joined = await home_record(tmp_path / "new", etcd, wanted)
+        joined = await home_record(tmp_path / "new", etcd, location)
         rows = await joined.load()
         assert {key: row.decode() for key, row in rows["jobs"].items()} == {
             "1007": "old", "2007": "old", "3007": "old", "500007": "new", "501007": "new",
@@ -253,8 +253,8 @@ async def test_a_home_that_began_anew_alone_gets_its_record_and_keeps_its_new_jo
 
 
 async def joined_from_older(tmp_path: Path, etcd: FakeEtcd) -> None:
-    older = await home_record(tmp_path / "older", etcd, Wanted(None))
-    await older.commit(begun("old", 1, 1, 2))
+    older = await home_record(tmp_path / "older", etcd, FakeLedgerLocation(None))
+    await older.commit(timeline_rows("old", 1, 1, 2))
     await older.close()
     record = await home_record(tmp_path / "older", etcd)
     assert (await record.load())["jobs"].keys() == {"1007", "2007", "3007", "500007", "501007"}

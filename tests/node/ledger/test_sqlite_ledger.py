@@ -43,7 +43,7 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("run_for_s", [0.02, 0.15, 0.4])
-async def test_kill_9_loses_nothing_acknowledged_and_tears_no_commit(tmp_path: Path, run_for_s: float) -> None:
+async def test_kill_9_loses_no_acknowledged_commit_and_tears_none(tmp_path: Path, run_for_s: float) -> None:
     path = tmp_path / "ledger.db"
     writer = subprocess.Popen([sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE)
     assert writer.stdout is not None
@@ -72,7 +72,7 @@ async def test_two_agents_never_share_a_ledger(tmp_path: Path) -> None:
     await (await SqliteLedger.open(tmp_path / "ledger.db")).close()
 
 
-async def test_a_child_process_does_not_keep_the_lock(tmp_path: Path) -> None:
+async def test_child_process_does_not_inherit_lock(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     child = subprocess.Popen(["sleep", "30"], close_fds=False)
     try:
@@ -83,7 +83,7 @@ async def test_a_child_process_does_not_keep_the_lock(tmp_path: Path) -> None:
         child.wait()
 
 
-async def test_a_failed_opening_releases_the_lock(tmp_path: Path) -> None:
+async def test_failed_open_releases_lock(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     path.write_bytes(b"this is no database, it only looks like a file of some length" * 100)
     for _ in range(2):
@@ -91,7 +91,7 @@ async def test_a_failed_opening_releases_the_lock(tmp_path: Path) -> None:
             await SqliteLedger.open(path)
 
 
-async def test_damage_inside_the_file_is_found_at_opening(tmp_path: Path) -> None:
+async def test_corruption_is_detected_on_open(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     ledger = await SqliteLedger.open(path)
     await ledger.commit([Put("t", str(key), b"v" * 1000) for key in range(200)])
@@ -103,7 +103,7 @@ async def test_damage_inside_the_file_is_found_at_opening(tmp_path: Path) -> Non
         await SqliteLedger.open(path)
 
 
-async def test_a_foreign_database_is_refused_untouched(tmp_path: Path) -> None:
+async def test_foreign_database_is_rejected_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     with sqlite3.connect(path) as connection:
         connection.execute("CREATE TABLE mine (x)")
@@ -114,7 +114,7 @@ async def test_a_foreign_database_is_refused_untouched(tmp_path: Path) -> None:
     assert path.read_bytes() == before
 
 
-async def test_a_ledger_of_a_newer_version_is_refused(tmp_path: Path) -> None:
+async def test_ledger_of_newer_version_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     await (await SqliteLedger.open(path)).close()
     connection = sqlite3.connect(path)
@@ -124,12 +124,12 @@ async def test_a_ledger_of_a_newer_version_is_refused(tmp_path: Path) -> None:
         await SqliteLedger.open(path)
 
 
-async def test_a_missing_folder_is_named(tmp_path: Path) -> None:
+async def test_missing_directory_is_named_in_error(tmp_path: Path) -> None:
     with pytest.raises(LedgerError, match=r"nowhere/ledger\.db"):
         await SqliteLedger.open(tmp_path / "nowhere" / "ledger.db")
 
 
-async def test_a_full_disk_fails_the_commit_and_all_later_ones_and_keeps_the_earlier(tmp_path: Path) -> None:
+async def test_full_disk_fails_current_and_later_commits_but_preserves_earlier_ones(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     ledger = await SqliteLedger.open(path)
     await ledger.commit([Put("t", "1", b"kept")])
@@ -145,7 +145,7 @@ async def test_a_full_disk_fails_the_commit_and_all_later_ones_and_keeps_the_ear
     await ledger.close()
 
 
-async def test_nobody_else_reads_the_file_meanwhile_and_the_logs_index_is_no_file(tmp_path: Path) -> None:
+async def test_database_is_locked_exclusively_and_has_no_wal_index_file(tmp_path: Path) -> None:
     """A full disk may end a process that writes to a mapped file."""
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     await ledger.commit([Put("t", "1", b"a")])
@@ -156,7 +156,7 @@ async def test_nobody_else_reads_the_file_meanwhile_and_the_logs_index_is_no_fil
     await ledger.close()
 
 
-async def test_the_file_is_for_its_owner_alone(tmp_path: Path) -> None:
+async def test_files_are_accessible_only_to_owner(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     await ledger.commit([Put("t", "1", b"secret")])
     modes = {path.name: path.stat().st_mode & 0o077 for path in tmp_path.iterdir()}
@@ -164,7 +164,7 @@ async def test_the_file_is_for_its_owner_alone(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_many_callers_share_few_writes(tmp_path: Path) -> None:
+async def test_concurrent_commits_are_grouped(tmp_path: Path) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     assert ledger._connection is not None
     commits: list[str] = []
@@ -176,11 +176,11 @@ async def test_many_callers_share_few_writes(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_a_full_disk_makes_commits_take_what_was_set_aside_and_then_wait(tmp_path: Path) -> None:
-    spare = SpaceReserve(tmp_path / "spare", 2 * STEP_BYTES)
-    assert spare.refill()
-    ledger = await SqliteLedger.open(tmp_path / "ledger.db", spare=spare)
-    connection = ledger._live()
+async def test_full_disk_releases_space_reserve_and_then_commits_wait(tmp_path: Path) -> None:
+    reserve = SpaceReserve(tmp_path / "spare", 2 * STEP_BYTES)
+    assert reserve.refill()
+    ledger = await SqliteLedger.open(tmp_path / "ledger.db", reserve=reserve)
+    connection = ledger._open_connection()
     connection.execute("PRAGMA max_page_count = 1")
     outcome: list[str] = []
 
@@ -191,39 +191,39 @@ async def test_a_full_disk_makes_commits_take_what_was_set_aside_and_then_wait(t
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(commit)
-            while not spare.waiting:
+            while not reserve.waiting:
                 await trio.sleep(0.01)
-            assert not spare.is_whole()
+            assert not reserve.is_intact()
             assert (tmp_path / "spare").stat().st_size == 0
             assert outcome == []
             connection.execute("PRAGMA max_page_count = 1000000")
     assert outcome == ["durable"]
-    assert not spare.waiting
-    assert spare.refill()
+    assert not reserve.waiting
+    assert reserve.refill()
     assert (await ledger.load())["t"]["large"] == b"x" * 100_000
     await ledger.close()
 
 
-async def test_a_ledger_that_waits_for_room_can_be_closed(tmp_path: Path) -> None:
-    spare = SpaceReserve(tmp_path / "spare", 0)
-    ledger = await SqliteLedger.open(tmp_path / "ledger.db", spare=spare)
-    ledger._live().execute("PRAGMA max_page_count = 1")
+async def test_ledger_waiting_for_disk_space_can_be_closed(tmp_path: Path) -> None:
+    reserve = SpaceReserve(tmp_path / "spare", 0)
+    ledger = await SqliteLedger.open(tmp_path / "ledger.db", reserve=reserve)
+    ledger._open_connection().execute("PRAGMA max_page_count = 1")
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(refused, ledger)
-            while not spare.waiting:
+            nursery.start_soon(expect_ledger_full, ledger)
+            while not reserve.waiting:
                 await trio.sleep(0.01)
             await ledger.close()
 
 
-async def refused(ledger: SqliteLedger) -> None:
+async def expect_ledger_full(ledger: SqliteLedger) -> None:
     with pytest.raises(LedgerFull):
         await ledger.commit([Put("t", "large", b"x" * 100_000)])
 
 
 @pytest.mark.parametrize("name", ["ledger.db", "ledger.db-wal"])
 @pytest.mark.parametrize("how", ["removed", "replaced", "written to"])
-async def test_nothing_is_acknowledged_once_somebody_else_touched_a_file(tmp_path: Path, name: str, how: str) -> None:
+async def test_commit_fails_after_external_change_to_ledger_file(tmp_path: Path, name: str, how: str) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     for number in range(3):
         await ledger.commit([Put("jobs", str(number), b"x")])

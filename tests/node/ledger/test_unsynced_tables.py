@@ -31,15 +31,15 @@ trio.run(main)
 
 
 @pytest.mark.parametrize(("tables", "synced"), [(["loose"], False), (["firm"], True), (["loose", "firm"], True)])
-async def test_only_commits_to_loose_tables_go_without_a_sync(tmp_path: Path, tables: list[str], synced: bool) -> None:
+async def test_only_commits_to_unsynced_tables_skip_sync(tmp_path: Path, tables: list[str], synced: bool) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db", frozenset({"loose"}))
     await ledger.commit([Put(table, "key", b"value") for table in tables])
-    connection = ledger._live()
+    connection = ledger._open_connection()
     assert connection.execute("PRAGMA synchronous").fetchone()[0] == (2 if synced else 1)
     await ledger.close()
 
 
-async def test_a_commit_without_a_sync_survives_kill_9(tmp_path: Path) -> None:
+async def test_unsynced_commit_survives_kill_9(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     with subprocess.Popen([sys.executable, "-c", WRITER, path], stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None

@@ -23,7 +23,7 @@ EPOCH_S = 1_700_000_000.0
 class InlineLog(EventLog):
     """Reads and writes at once: virtual time does not wait for threads."""
 
-    async def _in_turn(self, what, *arguments):  # type: ignore[no-untyped-def]
+    async def _in_thread(self, what, *arguments):  # type: ignore[no-untyped-def]
         await trio.lowlevel.checkpoint()
         return what(*arguments)
 
@@ -47,9 +47,9 @@ class Calls:
         await trio.sleep(0.001)
         with trio.move_on_after(timeout_s):
             if node not in self._wire.cut:
-                answer = await self._wire.methods[node](self.name, payload)
+                response = await self._wire.methods[node](self.name, payload)
                 if node not in self._wire.cut:
-                    return answer
+                    return response
         raise PeerUnreachable(node, "cut off")
 
 
@@ -60,7 +60,7 @@ class Cluster:
         self.wire = Wire()
         self.nodes = {name: self._node(name, skew_s, list(skews_s)) for name, skew_s in skews_s.items()}
         for node in self.nodes.values():
-            nursery.start_soon(node.own.run)
+            nursery.start_soon(node.local.run)
             nursery.start_soon(node.run)
 
     def _node(self, name: str, skew_s: float, names: list[str]) -> ClusterEvents:
@@ -73,54 +73,54 @@ class Cluster:
             members=lambda: others,
         )
 
-    def tell(self, node: str, text: str, key: str = "") -> None:
+    def emit(self, node: str, text: str, key: str = "") -> None:
         kind = NoticeKind.NODE_LOST if key else NoticeKind.TASK_ENDED
-        self.nodes[node].own.tell([Notice(kind, text, job=0 if key else 1, key=key)])
+        self.nodes[node].local.emit([Notice(kind, text, job=0 if key else 1, key=key)])
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_a_reader_who_goes_on_anywhere_gets_each_event_once(seed: int, autojump_clock: object) -> None:
-    chance = random.Random(seed)
-    told: dict[str, list[str]] = {name: [] for name in "abcd"}
-    got: dict[str, list[str]] = {name: [] for name in "abcd"}
+async def test_reader_resuming_on_any_node_gets_each_event_once(seed: int, autojump_clock: object) -> None:
+    rng = random.Random(seed)
+    emitted: dict[str, list[str]] = {name: [] for name in "abcd"}
+    received: dict[str, list[str]] = {name: [] for name in "abcd"}
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, {"a": 0.0, "b": -3.0, "c": 40.0, "d": 0.1})
 
-        async def happen() -> None:
+        async def generate_events() -> None:
             for number in range(300):
-                node = chance.choice("abcd")
-                told[node].append(f"{node}{number}")
-                cluster.tell(node, f"{node}{number}")
-                await trio.sleep(chance.choice([0.0, 0.01, 0.5, 2.0]))
-                if chance.random() < 0.05:
-                    cluster.wire.cut ^= {chance.choice("bcd")}
+                node = rng.choice("abcd")
+                emitted[node].append(f"{node}{number}")
+                cluster.emit(node, f"{node}{number}")
+                await trio.sleep(rng.choice([0.0, 0.01, 0.5, 2.0]))
+                if rng.random() < 0.05:
+                    cluster.wire.cut ^= {rng.choice("bcd")}
             cluster.wire.cut.clear()
 
-        nursery.start_soon(happen)
+        nursery.start_soon(generate_events)
         after, longest = "0", 0
-        while sum(map(len, got.values())) < 300:
-            reader = cluster.nodes[chance.choice([name for name in "abcd" if name not in cluster.wire.cut])]
-            patience = chance.randint(1, 40)
+        while sum(map(len, received.values())) < 300:
+            reader = cluster.nodes[rng.choice([name for name in "abcd" if name not in cluster.wire.cut])]
+            events_until_disconnect = rng.randint(1, 40)
             async with aclosing(reader.follow(EventFilter(), Cursor.parse(after))) as stream:
                 async for batch in stream:
                     for event, cursor in batch:
-                        if patience > 0:  # The connection breaks in the middle of a batch.
-                            got[event.source].append(event.notice.text)
+                        if events_until_disconnect > 0:  # The connection breaks in the middle of a batch.
+                            received[event.source].append(event.notice.text)
                             after, longest = cursor, max(longest, len(cursor))
-                            patience -= 1
-                    if patience <= 0 or sum(map(len, got.values())) >= 300:
+                            events_until_disconnect -= 1
+                    if events_until_disconnect <= 0 or sum(map(len, received.values())) >= 300:
                         break
         nursery.cancel_scope.cancel()
-    for node in told:
-        assert got[node] == told[node], node
+    for node in emitted:
+        assert received[node] == emitted[node], node
     assert longest < 80
 
 
-async def test_pages_of_any_size_have_everything_once(autojump_clock: object) -> None:
+async def test_pagination_returns_each_event_once_for_any_page_size(autojump_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, {"a": 0.0, "b": 1.0})
         for number in range(50):
-            cluster.tell("ab"[number % 3 == 0], str(number))
+            cluster.emit("ab"[number % 3 == 0], str(number))
             await trio.sleep(0.2)
         for limit in (1, 7, 50, 100):
             texts, after = [], "0"
@@ -138,11 +138,11 @@ async def test_pages_of_any_size_have_everything_once(autojump_clock: object) ->
         nursery.cancel_scope.cancel()
 
 
-async def test_what_all_nodes_see_is_told_once_also_to_who_goes_on(autojump_clock: object) -> None:
+async def test_event_seen_by_all_nodes_is_deduplicated_across_resumes(autojump_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, {"a": 0.0, "b": 0.0, "c": 0.0})
         for name in "abc":
-            cluster.tell(name, f"lost, says {name}", key="d 1 2 3")
+            cluster.emit(name, f"lost, says {name}", key="d 1 2 3")
             await trio.sleep(0.3)
         events, _ = await cluster.nodes["a"].page(EventFilter(), cursor := Cursor(), 10)
         assert [event.notice.text for event in events] == ["lost, says a"]
@@ -150,26 +150,26 @@ async def test_what_all_nodes_see_is_told_once_also_to_who_goes_on(autojump_cloc
         nursery.cancel_scope.cancel()
 
 
-async def test_followers_get_a_beat_when_nothing_happens_and_end_with_the_agent(autojump_clock: object) -> None:
+async def test_idle_followers_get_heartbeats_until_agent_stops(autojump_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, {"a": 0.0, "b": 0.0})
-        beats = 0
+        heartbeats = 0
         async with aclosing(cluster.nodes["a"].follow(EventFilter(), Cursor())) as stream:
             async for batch in stream:
                 assert batch == []
-                beats += 1
-                if beats == 3:
+                heartbeats += 1
+                if heartbeats == 3:
                     cluster.nodes["a"].finish()
-        assert beats == 3
+        assert heartbeats == 3
         nursery.cancel_scope.cancel()
 
 
-def test_a_cursor_is_one_number_while_nodes_keep_up() -> None:
+def test_cursor_is_single_number_while_all_nodes_are_current() -> None:
     cursor = Cursor()
     for name in ("n1", "n2", "n3"):
         cursor.complete(name, 1_700_000_000_000_000)
     assert str(cursor) == "1700000000000000"
-    cursor.took("n2", 1_700_000_000_500_000)
+    cursor.mark_read("n2", 1_700_000_000_500_000)
     assert str(cursor) == "1700000000000000.n2.500000"
     again = Cursor.parse(str(cursor))
     assert [again.position(name) for name in ("n1", "n2")] == [1_700_000_000_000_000, 1_700_000_000_500_000]

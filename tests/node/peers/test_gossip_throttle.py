@@ -13,49 +13,49 @@ from scheduler.model.gossip import REPORT_KEY
 from scheduler.model.resources import Resources
 
 
-async def test_the_first_word_is_said_at_once_and_of_many_only_the_last_later(autojump_clock):
-    said: list[tuple[str, bytes]] = []
+async def test_first_value_is_published_immediately_and_later_ones_are_coalesced(autojump_clock):
+    published: list[tuple[str, bytes]] = []
     async with trio.open_nursery() as nursery:
-        paced = GossipThrottle(lambda key, value, _: said.append((key, value)), nursery)
+        throttle = GossipThrottle(lambda key, value, _: published.append((key, value)), nursery)
         for number in range(50):
-            paced.publish("images", b"%d" % number)
-            paced.publish("leader", b"x")
+            throttle.publish("images", b"%d" % number)
+            throttle.publish("leader", b"x")
             await trio.sleep(INTERVAL_S / 100)
-        assert said == [("images", b"0"), ("leader", b"x")]
+        assert published == [("images", b"0"), ("leader", b"x")]
         await trio.sleep(INTERVAL_S)
-        assert sorted(said[2:]) == [("images", b"49"), ("leader", b"x")]
+        assert sorted(published[2:]) == [("images", b"49"), ("leader", b"x")]
         await trio.sleep(3 * INTERVAL_S)
-        paced.publish("images", b"again")
-        assert said[4:] == [("images", b"again")]
+        throttle.publish("images", b"again")
+        assert published[4:] == [("images", b"again")]
 
 
 @pytest.mark.parametrize(("load", "interval_s"), [(False, INTERVAL_S), (True, LOAD_INTERVAL_S)])
-async def test_a_change_a_tick_is_told_at_the_interval_of_its_kind(autojump_clock, load, interval_s):
-    said: list[bytes] = []
+async def test_frequent_changes_are_published_at_the_interval_of_their_kind(autojump_clock, load, interval_s):
+    published: list[bytes] = []
     async with trio.open_nursery() as nursery:
-        paced = GossipThrottle(lambda _, value, __: said.append(value), nursery)
+        throttle = GossipThrottle(lambda _, value, __: published.append(value), nursery)
         for number in range(1000):
-            paced.publish("report", b"%d" % number, load)
+            throttle.publish("report", b"%d" % number, load)
             await trio.sleep(interval_s / 100)
-    assert 9 <= len(said) <= 12
-    assert said[-1] == b"999"
+    assert 9 <= len(published) <= 12
+    assert published[-1] == b"999"
 
 
-async def test_what_changes_more_than_the_load_is_not_kept_back_behind_it(autojump_clock):
-    said: list[tuple[float, bytes]] = []
+async def test_state_change_is_not_delayed_by_load_updates(autojump_clock):
+    published: list[tuple[float, bytes]] = []
     async with trio.open_nursery() as nursery:
-        begin_s = trio.current_time()
-        now = lambda: round(trio.current_time() - begin_s, 3)  # noqa: E731
-        paced = GossipThrottle(lambda _, value, __: said.append((now(), value)), nursery)
-        paced.publish("report", b"first")
-        paced.publish("report", b"fuller", True)
-        paced.publish("report", b"takes nothing more")
-        paced.publish("report", b"takes nothing more, fuller", True)
+        start_s = trio.current_time()
+        now = lambda: round(trio.current_time() - start_s, 3)  # noqa: E731
+        throttle = GossipThrottle(lambda _, value, __: published.append((now(), value)), nursery)
+        throttle.publish("report", b"first")
+        throttle.publish("report", b"fuller", True)
+        throttle.publish("report", b"takes nothing more")
+        throttle.publish("report", b"takes nothing more, fuller", True)
         await trio.sleep(INTERVAL_S + 0.5)
-        paced.publish("report", b"takes more")
-        paced.publish("report", b"takes more, fuller", True)
+        throttle.publish("report", b"takes more")
+        throttle.publish("report", b"takes more, fuller", True)
         await trio.sleep(3 * LOAD_INTERVAL_S)
-    assert said == [
+    assert published == [
         (0, b"first"),
         (INTERVAL_S, b"takes nothing more, fuller"),
         (INTERVAL_S + 0.5, b"takes more"),
@@ -63,10 +63,10 @@ async def test_what_changes_more_than_the_load_is_not_kept_back_behind_it(autoju
     ]
 
 
-def test_a_report_that_tells_of_load_alone_says_so():
+def test_load_only_report_is_flagged():
     machine, size = Scheduler(SchedulerConfig(), "n1", 1, 1, 0), Resources(4000, 1 << 33)
     machine.restore(0.0, 0.0, {})
-    said = [
+    published = [
         [
             each.load
             for each in machine.handle(now, event).actions
@@ -79,4 +79,4 @@ def test_a_report_that_tells_of_load_alone_says_so():
             (4.0, SetAccepting(False)),
         )
     ]
-    assert said == [[False], [True], [False], [False]]
+    assert published == [[False], [True], [False], [False]]

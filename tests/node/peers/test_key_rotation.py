@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster import BodySealer, KeyRing
-from node.base.errors import AgentUnreachable, InvalidConfig, InvalidValue, KeysNotSettled
+from cluster import BodyCipher, KeyRing
+from node.base.errors import AgentUnreachable, InvalidConfig, InvalidValue, KeysNotInSync
 from node.base.security.keys import ClusterKeys, read_keys, write_keys
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
@@ -30,20 +30,20 @@ class KeyNode:
 class KeyNodes:
     """Nodes with real seals and files, and a wire between them from which some can be cut."""
 
-    def __init__(self, folder: Path, *names: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *names: str) -> None:
+        self.directory = directory
         self.nodes: dict[str, KeyNode] = {}
         self.cut: set[str] = set()
         for name in names:
             self.start(name, ClusterKeys(0, (OLD,)))
 
     def start(self, name: str, held: ClusterKeys) -> None:
-        path = self.folder / name / "key"
+        path = self.directory / name / "key"
         path.parent.mkdir(exist_ok=True)
         write_keys(path, held)
         ring = KeyRing(*held.keys)
         session = f"{name:-<8}".encode()
-        peers = Peers(name, BodySealer(ring, name, session, lambda: 0.0), self)  # type: ignore[arg-type]
+        peers = Peers(name, BodyCipher(ring, name, session, lambda: 0.0), self)  # type: ignore[arg-type]
         for other, node in self.nodes.items():
             peers.set_member(other, None, other)
             node.peers.set_member(name, None, name)
@@ -66,7 +66,7 @@ def nodes(tmp_path: Path) -> KeyNodes:
     return KeyNodes(tmp_path, "n1", "n2", "n3")
 
 
-def test_a_key_file_is_read_as_it_was_written_and_stays_its_owners(tmp_path: Path) -> None:
+def test_key_file_round_trips_and_stays_private(tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_bytes(base64.b64encode(OLD))
     path.chmod(0o600)
@@ -78,7 +78,7 @@ def test_a_key_file_is_read_as_it_was_written_and_stays_its_owners(tmp_path: Pat
 
 
 @pytest.mark.parametrize("count", [0, 2, 9])
-def test_a_file_without_keys_with_one_twice_or_too_many_is_refused(tmp_path: Path, count: int) -> None:
+def test_key_file_with_no_duplicate_or_too_many_keys_is_rejected(tmp_path: Path, count: int) -> None:
     path = tmp_path / "key"
     path.write_bytes(b"# version 3\n" + (base64.b64encode(OLD) + b"\n") * count)
     path.chmod(0o600)
@@ -86,14 +86,14 @@ def test_a_file_without_keys_with_one_twice_or_too_many_is_refused(tmp_path: Pat
         read_keys(path)
 
 
-def test_the_higher_version_is_the_greater_and_equal_ones_have_an_order_too() -> None:
+def test_key_sets_are_ordered_by_version_with_tie_break() -> None:
     assert ClusterKeys(2, (OLD,)) > ClusterKeys(1, (NEW, OLD))
     assert ClusterKeys(2, (NEW,)) > ClusterKeys(2, (OLD,))
     assert NEW.hex() not in repr(ClusterKeys(1, (NEW,)))
     assert repr(NEW) not in repr(ClusterKeys(1, (NEW,)))
 
 
-async def test_a_rotation_reaches_every_node_and_every_file(nodes: KeyNodes) -> None:
+async def test_rotation_updates_every_node_and_key_file(nodes: KeyNodes) -> None:
     key_id, table = await nodes["n1"].exchange.add(NEW)
     assert not table.lacking
     await nodes["n2"].exchange.use(key_id)
@@ -104,11 +104,11 @@ async def test_a_rotation_reaches_every_node_and_every_file(nodes: KeyNodes) -> 
     await nodes["n1"].exchange.table()
 
 
-async def test_no_node_seals_under_a_key_that_a_live_one_may_lack(nodes: KeyNodes) -> None:
+async def test_key_cannot_become_primary_while_live_node_may_lack_it(nodes: KeyNodes) -> None:
     nodes.cut.add("n3")
     key_id, table = await nodes["n1"].exchange.add(None)
     assert table.lacking == ("n3",)
-    with pytest.raises(KeysNotSettled, match="n3"):
+    with pytest.raises(KeysNotInSync, match="n3"):
         await nodes["n1"].exchange.use(key_id)
     assert nodes["n1"].ring.keys[0] == OLD
     nodes.cut.clear()
@@ -116,7 +116,7 @@ async def test_no_node_seals_under_a_key_that_a_live_one_may_lack(nodes: KeyNode
     assert nodes["n3"].ring.keys[0] != OLD
 
 
-async def test_orders_may_be_repeated_and_name_who_did_not_hear_them(nodes: KeyNodes) -> None:
+async def test_key_commands_are_idempotent_and_list_nodes_that_missed_them(nodes: KeyNodes) -> None:
     key_id, before = await nodes["n1"].exchange.add(NEW)
     assert await nodes["n1"].exchange.add(NEW) == (key_id, before)
     used = await nodes["n1"].exchange.use(key_id)
@@ -129,7 +129,7 @@ async def test_orders_may_be_repeated_and_name_who_did_not_hear_them(nodes: KeyN
     assert nodes["n3"].ring.keys == (NEW,)
 
 
-async def test_the_key_that_seals_and_what_is_no_key_are_refused(nodes: KeyNodes) -> None:
+async def test_removing_primary_key_or_using_invalid_key_is_rejected(nodes: KeyNodes) -> None:
     exchange = nodes["n1"].exchange
     only = (await exchange.table()).nodes[0].ids[0]
     with pytest.raises(InvalidValue, match="use another one first"):
@@ -141,42 +141,42 @@ async def test_the_key_that_seals_and_what_is_no_key_are_refused(nodes: KeyNodes
     assert "short" not in str(refused.value)
 
 
-async def test_a_node_that_slept_through_add_and_use_catches_up_by_itself(nodes: KeyNodes) -> None:
+async def test_node_that_missed_add_and_use_catches_up(nodes: KeyNodes) -> None:
     key_id, _ = await nodes["n1"].exchange.add(NEW)
     await nodes["n1"].exchange.use(key_id)
     nodes.start("n4", ClusterKeys(0, (OLD,)))
-    await nodes["n4"].exchange.tell("n1")
+    await nodes["n4"].exchange.sync_with("n1")
     assert nodes["n4"].ring.keys == read_keys(nodes["n4"].path).keys == (NEW, OLD)
 
 
-async def test_an_old_ring_never_comes_back(nodes: KeyNodes) -> None:
+async def test_outdated_key_ring_never_replaces_newer_one(nodes: KeyNodes) -> None:
     await nodes["n1"].exchange.add(NEW)
     nodes.start("n4", ClusterKeys(0, (OLD, OTHER)))
     await nodes["n4"].exchange.table()
     assert {node.ring.keys for node in nodes.nodes.values()} == {(OLD, NEW)}
 
 
-async def test_a_change_that_can_not_be_kept_is_not_made(nodes: KeyNodes) -> None:
+async def test_key_change_is_not_applied_if_it_cannot_be_persisted(nodes: KeyNodes) -> None:
     nodes["n2"].path.unlink()
     nodes["n2"].path.parent.rmdir()
     key_id, table = await nodes["n1"].exchange.add(NEW)
     assert table.lacking == ("n2",)
     assert "can't write" in table.nodes[1].why
     assert nodes["n2"].ring.keys == (OLD,)
-    with pytest.raises(KeysNotSettled, match="n2"):
+    with pytest.raises(KeysNotInSync, match="n2"):
         await nodes["n1"].exchange.use(key_id)
-    with pytest.raises(KeysNotSettled, match="can't write"):
+    with pytest.raises(KeysNotInSync, match="can't write"):
         await nodes["n2"].exchange.add(OTHER)
 
 
-async def test_two_orders_at_once_end_in_one_ring_and_who_lost_is_told(nodes: KeyNodes) -> None:
+async def test_concurrent_key_changes_converge_and_loser_gets_error(nodes: KeyNodes) -> None:
     done: dict[str, str] = {}
     lost: list[str] = []
 
     async def add(name: str, key: bytes) -> None:
         try:
             done[name], _ = await nodes[name].exchange.add(key)
-        except KeysNotSettled:
+        except KeysNotInSync:
             lost.append(name)
 
     async with trio.open_nursery() as nursery:
@@ -190,7 +190,7 @@ async def test_two_orders_at_once_end_in_one_ring_and_who_lost_is_told(nodes: Ke
         assert key_id in table.nodes[0].ids
 
 
-async def test_a_node_that_was_only_paused_asks_when_it_is_spoken_to_under_an_unknown_key(nodes: KeyNodes) -> None:
+async def test_paused_node_syncs_keys_on_message_under_unknown_key(nodes: KeyNodes) -> None:
     nodes.cut.add("n3")
     exchange = nodes["n1"].exchange
     await exchange.add(NEW)

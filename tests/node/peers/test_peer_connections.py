@@ -18,11 +18,11 @@ from node.peers.minimal_http import HEAD_BYTES_MAX, take_body, take_head
 ADDRESS = "n1:8642"
 
 
-class Line:
+class FakeConnection:
     """A connection to a fake node, which answers each request with a function."""
 
-    def __init__(self, answer: Callable[[bytes], bytes | None]) -> None:
-        self.answer = answer
+    def __init__(self, respond: Callable[[bytes], bytes | None]) -> None:
+        self.respond = respond
         self.requests: list[bytes] = []
         self.open = True
         self.socket = self
@@ -31,10 +31,10 @@ class Line:
     async def send_all(self, data: bytes) -> None:
         await trio.lowlevel.checkpoint()
         self.requests.append(data)
-        answer = self.answer(data)
-        if answer is None:
+        response = self.respond(data)
+        if response is None:
             await trio.sleep_forever()
-        self._waiting += answer
+        self._waiting += response
 
     async def receive_some(self, _: int) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -48,14 +48,14 @@ class Line:
 class Node:
     """Hands out lines to itself, and keeps them."""
 
-    def __init__(self, answer: Callable[[bytes], bytes | None]) -> None:
-        self.answer = answer
-        self.lines: list[Line] = []
+    def __init__(self, respond: Callable[[bytes], bytes | None]) -> None:
+        self.respond = respond
+        self.connections: list[FakeConnection] = []
 
     async def connect(self, address: str):
         await trio.lowlevel.checkpoint()
-        self.lines.append(Line(self.answer))
-        return client_module._Connection(self.lines[-1])
+        self.connections.append(FakeConnection(self.respond))
+        return client_module._Connection(self.connections[-1])
 
 
 def ok(body: bytes, status: str = "200 OK") -> bytes:
@@ -67,13 +67,13 @@ def answering(monkeypatch):
     def prepare(answer) -> Node:
         node = Node(answer)
         monkeypatch.setattr(client_module, "_connect", node.connect)
-        monkeypatch.setattr(client_module._Connection, "quiet", lambda self: self.stream.open)
+        monkeypatch.setattr(client_module._Connection, "is_reusable", lambda self: self.stream.open)
         return node
 
     return prepare
 
 
-async def test_one_connection_carries_many_calls_one_after_another(answering):
+async def test_connection_is_reused_for_sequential_calls(answering):
     node = answering(lambda request: ok(request[-2:]))
     peers = ConnectionPool()
     for body in (b"aa", b"bb", b"cc"):
@@ -86,13 +86,13 @@ async def test_one_connection_carries_many_calls_one_after_another(answering):
     assert not node.lines[0].open
 
 
-async def test_a_ticket_goes_along(answering):
+async def test_ticket_is_sent_as_header(answering):
     node = answering(lambda _: ok(b""))
     await ConnectionPool().post(ADDRESS, b"", 5, 10, ticket="let me in")
     assert b"\r\nx-fofoca-ticket: let me in\r\n" in node.lines[0].requests[0]
 
 
-async def test_a_connection_that_the_other_side_ended_is_not_used_again(answering):
+async def test_connection_closed_by_peer_is_not_reused(answering):
     node = answering(lambda _: ok(b""))
     peers = ConnectionPool()
     await peers.post(ADDRESS, b"", 5, 10)
@@ -101,7 +101,7 @@ async def test_a_connection_that_the_other_side_ended_is_not_used_again(answerin
     assert len(node.lines) == 2
 
 
-async def test_a_connection_nobody_needed_for_long_is_closed(answering, autojump_clock):
+async def test_idle_connection_is_closed_after_keep_alive(answering, autojump_clock):
     node = answering(lambda _: ok(b""))
     peers = ConnectionPool()
     await peers.post(ADDRESS, b"", 5, 10)
@@ -110,7 +110,7 @@ async def test_a_connection_nobody_needed_for_long_is_closed(answering, autojump
     assert [line.open for line in node.lines] == [False, True]
 
 
-async def test_an_answer_that_comes_too_late_is_nobodys(answering, autojump_clock):
+async def test_timed_out_connection_is_discarded(answering, autojump_clock):
     node = answering(lambda _: None)
     peers = ConnectionPool()
     with pytest.raises(AgentUnreachable, match="in time"):
@@ -120,7 +120,7 @@ async def test_an_answer_that_comes_too_late_is_nobodys(answering, autojump_cloc
     assert await peers.post(ADDRESS, b"", 2, 10) == (200, b"fresh")
 
 
-async def test_no_more_connections_than_the_bound_are_in_use(answering, autojump_clock):
+async def test_connections_in_use_are_bounded(answering, autojump_clock):
     node = answering(lambda _: None)
     peers = ConnectionPool(connections_max=3)
 
@@ -135,7 +135,7 @@ async def test_no_more_connections_than_the_bound_are_in_use(answering, autojump
         assert len(node.lines) == 3
 
 
-async def test_a_refused_call_ends_its_connection(answering):
+async def test_rejected_call_closes_its_connection(answering):
     node = answering(lambda _: ok(b"no", "401 Unauthorized"))
     assert await ConnectionPool().post(ADDRESS, b"", 5, 10) == (401, b"no")
     assert not node.lines[0].open
@@ -154,7 +154,7 @@ async def test_a_refused_call_ends_its_connection(answering):
         (b"HTTP/1.1 200 OK\r\na: 1\r\nA: 2\r\n\r\n", "repeated"),
     ],
 )
-async def test_what_is_no_answer_is_told_as_an_unreachable_node(answering, answer, why):
+async def test_malformed_response_raises_agent_unreachable(answering, answer, why):
     node = answering(lambda _: answer)
     with pytest.raises(AgentUnreachable, match=why):
         await ConnectionPool().post(ADDRESS, b"", 5, 10)
@@ -162,20 +162,20 @@ async def test_what_is_no_answer_is_told_as_an_unreachable_node(answering, answe
 
 
 @pytest.mark.parametrize("address", ["nowhere", "n1:eighty", "[::1]:x"])
-async def test_an_address_that_is_none_is_unreachable(address):
+async def test_invalid_address_is_unreachable(address):
     with pytest.raises(AgentUnreachable):
         await ConnectionPool().post(address, b"", 5, 10)
 
 
-async def test_a_head_has_a_bound():
-    line = Line(lambda _: b"")
+async def test_head_size_is_bounded():
+    line = FakeConnection(lambda _: b"")
     line._waiting = b"x" * (HEAD_BYTES_MAX + 100)
     with pytest.raises(Malformed, match="passes"):
         await take_head(BufferedStream(line))
 
 
-async def test_requests_that_arrive_together_are_read_one_by_one():
-    line = Line(lambda _: b"")
+async def test_pipelined_messages_are_read_one_at_a_time():
+    line = FakeConnection(lambda _: b"")
     line._waiting = ok(b"one") + ok(b"two")
     stream = BufferedStream(line)
     stream.buffer += b"HTTP/1.1 100 Go on\r\n\r\n"

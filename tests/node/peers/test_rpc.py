@@ -14,10 +14,10 @@ from node.peers.rpc import (
     BODY_BYTES_MAX,
     CALLS_PER_METHOD_MAX,
     MEMBERS_MAX,
-    STRANGERS_BODY_BYTES_MAX,
+    UNTRUSTED_BODY_BYTES_MAX,
     Peers,
     PlainBodies,
-    body_sealer,
+    body_cipher,
 )
 
 KEY = bytes(range(32))
@@ -29,8 +29,8 @@ class Wire:
     def __init__(self) -> None:
         self.nodes: dict[str, Peers] = {}
         self.sent: list[bytes] = []
-        self.answers: list[bytes] = []
-        self.tamper = lambda answer: answer
+        self.responses: list[bytes] = []
+        self.tamper = lambda response: response
 
     async def post(
         self, address: str, body: bytes, timeout_s: float, answer_bytes_max: int, ticket: str | None = None
@@ -41,9 +41,9 @@ class Wire:
         if len(body) > self.nodes[address].body_bytes_max(ticket):
             return 413, b""
         self.sent.append(body)
-        status, answer = await self.nodes[address].handle(body)
-        self.answers.append(answer)
-        return status, self.tamper(answer)
+        status, response = await self.nodes[address].handle(body)
+        self.responses.append(response)
+        return status, self.tamper(response)
 
     async def close(self) -> None:
         pass
@@ -51,8 +51,8 @@ class Wire:
 
 def pair(key: bytes | None = KEY, other_key: bytes | None = KEY) -> tuple[Peers, Peers, Wire]:
     wire = Wire()
-    first = Peers("n1", body_sealer("n1", KeyRing(key, label="c") if key else None), wire)
-    second = Peers("n2", body_sealer("n2", KeyRing(other_key, label="c") if other_key else None), wire)
+    first = Peers("n1", body_cipher("n1", KeyRing(key, label="c") if key else None), wire)
+    second = Peers("n2", body_cipher("n2", KeyRing(other_key, label="c") if other_key else None), wire)
     wire.nodes = {"a:1": first, "b:2": second}
     for peers in (first, second):
         peers.set_member("n1", 1, "a:1")
@@ -66,13 +66,13 @@ async def echo(sender: str, payload: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("key", [KEY, None])
-async def test_a_call_comes_back_and_names_its_sender(key):
+async def test_call_returns_response_and_identifies_sender(key):
     first, second, _ = pair(key, key)
     second.register("echo", echo)
     assert await first.call("n2", "echo", b"hi", 5) == b"n1:hi"
 
 
-async def test_methods_of_a_part_that_is_not_there_yet_bring_it_when_they_are_wanted():
+async def test_lazy_methods_are_loaded_on_first_use():
     first, second, _ = pair()
     second.register("echo", echo)
     loads = []
@@ -91,23 +91,23 @@ async def test_methods_of_a_part_that_is_not_there_yet_bring_it_when_they_are_wa
         await first.call("n2", "never", b"", 5)
 
 
-async def test_a_node_calls_itself_without_the_network():
+async def test_local_call_bypasses_network():
     first, _, wire = pair()
     first.register("echo", echo)
     assert await first.call("n1", "echo", b"hi", 5) == b"n1:hi"
     assert wire.sent == []
 
 
-async def test_nothing_readable_is_on_the_wire():
+async def test_no_plaintext_is_sent_on_the_wire():
     first, second, wire = pair()
     second.register("echo", echo)
     await first.call("n2", "echo", b"a secret payload", 5)
-    for body in (*wire.sent, *wire.answers):
+    for body in (*wire.sent, *wire.responses):
         assert b"secret" not in body
         assert b"echo" not in body
 
 
-async def test_a_body_is_opened_once():
+async def test_replayed_request_is_rejected():
     first, second, wire = pair()
     second.register("echo", echo)
     await first.call("n2", "echo", b"hi", 5)
@@ -115,7 +115,7 @@ async def test_a_body_is_opened_once():
     assert second.refused == {"replayed": 1}
 
 
-async def test_every_changed_bit_is_refused():
+async def test_tampered_request_is_rejected():
     first, second, wire = pair()
     second.register("echo", echo)
     wire.nodes["b:2"] = first  # so that the body is captured unopened
@@ -129,27 +129,27 @@ async def test_every_changed_bit_is_refused():
     assert (await second.handle(body))[0] == 200
 
 
-async def test_another_clusters_call_is_refused_on_both_sides():
+async def test_call_with_another_cluster_key_is_rejected():
     first, second, _ = pair(KEY, bytes(32))
     second.register("echo", echo)
     with pytest.raises(PeerRefused, match="401"):
         await first.call("n2", "echo", b"hi", 5)
 
 
-async def test_an_answer_of_another_call_is_refused():
+async def test_response_to_another_call_is_rejected():
     first, second, wire = pair()
     second.register("echo", echo)
     await first.call("n2", "echo", b"one", 5)
-    earlier = wire.answers[0]
-    wire.tamper = lambda answer: earlier
+    earlier = wire.responses[0]
+    wire.tamper = lambda response: earlier
     with pytest.raises(PeerRefused, match="can't be opened"):
         await first.call("n2", "echo", b"two", 5)
 
 
-async def test_a_node_at_a_wrong_address_can_not_answer_for_another():
+async def test_node_at_wrong_address_cannot_respond_for_another():
     first, second, wire = pair()
     second.register("echo", echo)
-    third = Peers("n3", body_sealer("n3", KeyRing(KEY, label="c")), wire)
+    third = Peers("n3", body_cipher("n3", KeyRing(KEY, label="c")), wire)
     third.register("echo", echo)
     wire.nodes["b:2"] = third
     with pytest.raises(PeerRefused):
@@ -157,7 +157,7 @@ async def test_a_node_at_a_wrong_address_can_not_answer_for_another():
     assert third.refused == {"misdirected": 1}
 
 
-async def test_what_is_not_there_is_named():
+async def test_errors_name_unknown_method_unknown_node_and_refused_connection():
     first, _, wire = pair()
     with pytest.raises(PeerRefused, match="node n2: there is no method 'dance'"):
         await first.call("n2", "dance", b"", 5)
@@ -168,7 +168,7 @@ async def test_what_is_not_there_is_named():
         await first.call("n2", "echo", b"", 5)
 
 
-async def test_a_refusal_travels_and_a_bug_is_told_in_brief(caplog):
+async def test_handler_errors_propagate_but_bug_details_are_only_logged(caplog):
     first, second, _ = pair()
 
     async def refuse(sender: str, payload: bytes) -> bytes:
@@ -187,7 +187,7 @@ async def test_a_refusal_travels_and_a_bug_is_told_in_brief(caplog):
     assert "secret" in caplog.text
 
 
-async def test_a_call_has_an_end(autojump_clock):
+async def test_call_times_out(autojump_clock):
     first, second, _ = pair()
 
     async def hang(sender: str, payload: bytes) -> bytes:
@@ -202,7 +202,7 @@ async def test_a_call_has_an_end(autojump_clock):
     assert trio.current_time() - start == pytest.approx(3)
 
 
-async def test_calls_of_one_method_have_a_bound_and_leave_the_others_room(autojump_clock, nursery):
+async def test_concurrency_limit_of_one_method_does_not_block_others(autojump_clock, nursery):
     first, second, _ = pair()
     release = trio.Event()
 
@@ -227,39 +227,39 @@ async def test_calls_of_one_method_have_a_bound_and_leave_the_others_room(autoju
     "body", [b"", b"x", b"\x00" * 50, b"\xe1" * 50, b"\xf1" * 50, msgspec.msgpack.encode(["n1", b"x"])]
 )
 @pytest.mark.parametrize("key", [KEY, None])
-async def test_nonsense_is_refused_and_counted(body, key):
+async def test_malformed_body_is_rejected_and_counted(body, key):
     first, _, _ = pair(key, key)
     assert await first.handle(body) == (401, b"")
     assert first.refused.total() == 1
 
 
-async def test_a_plain_call_of_nonsense_is_refused():
+async def test_malformed_unencrypted_call_is_rejected():
     first, _, _ = pair(None, None)
-    assert (await first.handle(PlainBodies("n2").seal(b"\xc0")))[0] == 401
+    assert (await first.handle(PlainBodies("n2").encrypt(b"\xc0")))[0] == 401
 
 
-async def test_only_members_may_send_large_bodies():
+async def test_only_members_can_send_large_bodies():
     first, second, wire = pair()
     second.register("echo", echo)
-    large = b"x" * (STRANGERS_BODY_BYTES_MAX + 1)
+    large = b"x" * (UNTRUSTED_BODY_BYTES_MAX + 1)
     assert await first.call("n2", "echo", large, 5) == b"n1:" + large
-    stranger = Peers("n1", body_sealer("n1", KeyRing(bytes(32), label="c")), wire)
+    stranger = Peers("n1", body_cipher("n1", KeyRing(bytes(32), label="c")), wire)
     stranger.set_member("n2", 2, "b:2")
     with pytest.raises(PeerRefused, match="413"):
         await stranger.call("n2", "echo", large, 5)
 
 
-def test_a_ticket_opens_once_and_nonsense_never():
+def test_ticket_is_single_use_and_invalid_tickets_are_ignored():
     first, second, _ = pair()
     ticket = first._new_ticket()
-    sealed = base64.b64encode(body_sealer("n1", KeyRing(KEY, label="c")).seal(b"other")).decode()
-    for nonsense in (None, "", "x", "!", "ä", ticket[:-4], sealed):
-        assert second.body_bytes_max(nonsense) == STRANGERS_BODY_BYTES_MAX
+    encrypted = base64.b64encode(body_cipher("n1", KeyRing(KEY, label="c")).encrypt(b"other")).decode()
+    for nonsense in (None, "", "x", "!", "ä", ticket[:-4], encrypted):
+        assert second.body_bytes_max(nonsense) == UNTRUSTED_BODY_BYTES_MAX
     assert second.body_bytes_max(ticket) == BODY_BYTES_MAX
-    assert second.body_bytes_max(ticket) == STRANGERS_BODY_BYTES_MAX
+    assert second.body_bytes_max(ticket) == UNTRUSTED_BODY_BYTES_MAX
 
 
-def test_the_address_book_follows_the_members():
+def test_address_book_tracks_membership_changes():
     first, _, _ = pair()
     assert (first.home_of(1002), first.address_of("n2")) == ("n2", "b:2")
     first.set_member("n2", 5, "b:3")
@@ -272,7 +272,7 @@ def test_the_address_book_follows_the_members():
     assert first.address_of("n4") == "d:1"
 
 
-def test_the_address_book_has_a_bound():
+def test_address_book_is_bounded():
     first, _, _ = pair()
     for number in range(MEMBERS_MAX - 2):
         first.set_member(f"m{number}", None, "x:1")

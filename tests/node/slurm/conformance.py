@@ -19,17 +19,17 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.references import Answers, keep, read_parts, without_chance
+from tests.references import Answers, normalize, read_parts, write_reference
 
 HERE = Path(__file__).with_name("reference")
 ANSWERS = HERE / "answers.json"
 TIMEOUT_S = 1200
 SOURCES = os.environ.get("FOFOCA_TEST_SOURCES", "")
 CLIENTS = {"Open OnDemand": ("ruby", "ondemand.rb"), "Nextflow": ("bash", "nextflow.sh")}
-OF_CLIENTS = HERE / "clients.json"
+CLIENT_RESULTS = HERE / "clients.json"
 CLIENT_TIMEOUT_S = 300
 
-_CHANCE = (
+_VOLATILE_PATTERNS = (
     (r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "TIME"),
     (r"slurmstepd-n\d:", "slurmstepd:"),  # several of them share a machine there
     (r" ON n\d ", " ON NODE "),
@@ -43,39 +43,45 @@ _CHANCE = (
 )
 
 
-def ask(before: Sequence[str], user: str, folder: Path, environment: Mapping[str, str] | None = None) -> Answers:
+def run_cases(
+    prefix: Sequence[str], user: str, directory: Path, environment: Mapping[str, str] | None = None
+) -> Answers:
     """Return the answers, by the questions; `before`: the words that run a command as `user` beside the commands."""
-    shutil.rmtree(folder, ignore_errors=True)
-    here = folder / "asked"
+    shutil.rmtree(directory, ignore_errors=True)
+    here = directory / "asked"
     shutil.copytree(HERE, here)
     (here / "split").mkdir()
     scripts = read_scripts()
     for number, (options, text) in enumerate(scripts.values(), 1):
         (here / "split" / f"{number:03}.sh").write_text(f"{options}\n{text}")
-    subprocess.run(["chown", "-R", user, folder], check=True)
+    subprocess.run(["chown", "-R", user, directory], check=True)
     subprocess.run(
-        [*before, "bash", here / "ask.sh", folder, here], check=True, timeout=TIMEOUT_S, cwd="/", env=environment
+        [*prefix, "bash", here / "ask.sh", directory, here], check=True, timeout=TIMEOUT_S, cwd="/", env=environment
     )
-    ids = dict(re.findall(r'declare -- (\w+)="(\d+)"', (folder / "ids").read_text()))
-    plain = _Plain(folder, user, ids)
-    answers = {question: plain.of(folder / "questions" / f"{n}") for n, question in enumerate(read_questions(), 1)}
+    ids = dict(re.findall(r'declare -- (\w+)="(\d+)"', (directory / "ids").read_text()))
+    normalizer = _Normalizer(directory, user, ids)
+    answers = {
+        question: normalizer.of(directory / "questions" / f"{n}") for n, question in enumerate(read_questions(), 1)
+    }
     for number, title in enumerate(scripts, 1):
-        answers[title] = plain.of_script(folder / "scripts", number)
+        answers[title] = normalizer.of_script(directory / "scripts", number)
     return answers
 
 
-def ask_client(name: str, before: Sequence[str], user: str, folder: Path, environment: Mapping[str, str]) -> list[str]:
+def run_client(
+    name: str, prefix: Sequence[str], user: str, directory: Path, environment: Mapping[str, str]
+) -> list[str]:
     """Return what a client of SOURCES makes of the answers, as it runs its workflow."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
     program, workflow = CLIENTS[name]
-    shutil.copy(HERE / workflow, folder)
-    shutil.chown(folder, user)
-    line = f'echo "export FROM_PROFILE=profile" >>~/.profile; exec env -C {folder} {program} {workflow} "$0"'
-    words = [*before, "timeout", str(CLIENT_TIMEOUT_S), "sh", "-c", line, SOURCES]
+    shutil.copy(HERE / workflow, directory)
+    shutil.chown(directory, user)
+    line = f'echo "export FROM_PROFILE=profile" >>~/.profile; exec env -C {directory} {program} {workflow} "$0"'
+    words = [*prefix, "timeout", str(CLIENT_TIMEOUT_S), "sh", "-c", line, SOURCES]
     done = subprocess.run(words, capture_output=True, text=True, check=False, cwd="/", env=environment)
     assert done.returncode == 0, f"{name} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
-    return _Plain(folder, user, {}).of_text(done.stdout, {}).splitlines()
+    return _Normalizer(directory, user, {}).of_text(done.stdout, {}).splitlines()
 
 
 def read_questions() -> list[str]:
@@ -88,11 +94,11 @@ def read_scripts() -> dict[str, tuple[str, str]]:
     return read_parts(HERE / "scripts.txt")
 
 
-class _Plain:
+class _Normalizer:
     """What an answer says to everybody: names and numbers of the day are gone."""
 
-    def __init__(self, folder: Path, user: str, ids: dict[str, str]) -> None:
-        self._texts = {str(folder): "HERE", user: "ana", user[:8]: "ana"}
+    def __init__(self, directory: Path, user: str, ids: dict[str, str]) -> None:
+        self._texts = {str(directory): "HERE", user: "ana", user[:8]: "ana"}
         self._numbers = {number: name.upper() for name, number in ids.items()}
         self._numbers |= {str(pwd.getpwnam(user).pw_uid): "UID"}
 
@@ -103,38 +109,41 @@ class _Plain:
         for old, new in self._texts.items():
             text = text.replace(old, new)
         text = re.sub(r"(?<!\d)\d{4,}(?!\d)", lambda match: numbers.get(match[0], match[0]), text)
-        return without_chance(text, _CHANCE)
+        return normalize(text, _VOLATILE_PATTERNS)
 
-    def of_script(self, folder: Path, number: int) -> str:
+    def of_script(self, directory: Path, number: int) -> str:
         """Return its end and all files that it left, with what is in them."""
-        job = (folder / f"{number}.id").read_text().partition(";")[0].strip()
-        said = (folder / f"{number}.said").read_text() + (folder / f"{number}.state").read_text()
-        own = folder / str(number)
-        files = sorted(file for file in own.rglob("*") if file.is_file() and file.name != "job.sh")
-        parts = [f"{said}", *(f"--- {file.relative_to(own)}\n{file.read_text(errors='replace')}" for file in files)]
+        job = (directory / f"{number}.id").read_text().partition(";")[0].strip()
+        output = (directory / f"{number}.said").read_text() + (directory / f"{number}.state").read_text()
+        script_dir = directory / str(number)
+        files = sorted(file for file in script_dir.rglob("*") if file.is_file() and file.name != "job.sh")
+        parts = [
+            f"{output}",
+            *(f"--- {file.relative_to(script_dir)}\n{file.read_text(errors='replace')}" for file in files),
+        ]
         return self.of_text("\n".join(parts), {**self._numbers, job: "JOB"})
 
 
 def main() -> None:
     """Start a real Slurm, ask it, keep what it says, and take it down."""
-    user, folder = "fofoca-a1234", Path("/tmp/fofoca-slurm-reference")
+    user, directory = "fofoca-a1234", Path("/tmp/fofoca-slurm-reference")
     subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user], check=True)
     try:
-        up = subprocess.run([HERE / "slurm.sh", "up", folder], check=True, stdout=subprocess.PIPE, text=True)
+        up = subprocess.run([HERE / "slurm.sh", "up", directory], check=True, stdout=subprocess.PIPE, text=True)
         config = up.stdout.split()[1]
         environment = {**os.environ, "SLURM_CONF": config.partition("=")[2]}
         added = ["sacctmgr", "-i", "add", "user", user, "account=users"]
         subprocess.run(added, check=True, env=environment)
         version = subprocess.check_output(["sinfo", "--version"], text=True, env=environment).strip()
-        before = ["runuser", "-u", user, "--", "env", "-i", config, f"HOME=/home/{user}", "PATH=/usr/bin:/bin"]
-        keep(ANSWERS, version, ask(before, user, folder / "asked"))
+        prefix = ["runuser", "-u", user, "--", "env", "-i", config, f"HOME=/home/{user}", "PATH=/usr/bin:/bin"]
+        write_reference(ANSWERS, version, run_cases(prefix, user, directory / "asked"))
         if SOURCES:
-            made = {name: ask_client(name, before, user, folder / "client", environment) for name in CLIENTS}
-            keep(OF_CLIENTS, version, made)
+            results = {name: run_client(name, prefix, user, directory / "client", environment) for name in CLIENTS}
+            write_reference(CLIENT_RESULTS, version, results)
         else:
-            print(f"{OF_CLIENTS.name} stays as it is: FOFOCA_TEST_SOURCES names no folder with the clients")
+            print(f"{CLIENT_RESULTS.name} stays as it is: FOFOCA_TEST_SOURCES names no folder with the clients")
     finally:
-        subprocess.run([HERE / "slurm.sh", "down", folder], check=False)
+        subprocess.run([HERE / "slurm.sh", "down", directory], check=False)
         subprocess.run(["userdel", "--remove", user], check=False, stderr=subprocess.DEVNULL)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from node.slurm.associations import associations
 from node.slurm.commands import sacctmgr, scontrol, sreport, sshare
-from node.slurm.commands.agent_client import Agent
+from node.slurm.commands.agent_client import AgentClient
 from node.slurm.option_parser import OptionError
 
 SETTINGS = [
@@ -25,50 +25,52 @@ USAGE = [{"account": "open", "user": "ana", "charged_ms": 60_000}, {"account": "
 def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
     requests: list[tuple[str, str, Any]] = []
     job = {"id": 1001, "state": "pending", "asked": {}, "listed": []}
-    answers = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [job]}
-    monkeypatch.setattr(Agent, "get", lambda self, path, **query: answers[path])
-    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append((method, path, body)))
-    monkeypatch.setattr(sshare, "own_name", lambda: "eva")
+    responses = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [job]}
+    monkeypatch.setattr(AgentClient, "get", lambda self, path, **query: responses[path])
+    monkeypatch.setattr(
+        AgentClient, "request", lambda self, method, path, body=None: requests.append((method, path, body))
+    )
+    monkeypatch.setattr(sshare, "current_user", lambda: "eva")
     return requests
 
 
-def test_users_belong_to_accounts_that_name_them_and_to_their_own() -> None:
+def test_users_belong_to_accounts_that_list_them_and_to_their_default() -> None:
     of_open, of_physics = [("open", ""), ("open", "ana")], ["", "ana", "ben"]
     assert associations(SETTINGS) == [*of_open, *(("physics-department", user) for user in of_physics)]
 
 
-def test_tools_find_a_users_accounts(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sacctmgr_and_sshare_list_users_accounts(capsys: pytest.CaptureFixture[str]) -> None:
     assert sacctmgr.main(["-n", "-s", "list", "user", "ana", "format=account%256"]) == 0
     assert [line.strip() for line in capsys.readouterr().out.splitlines()] == ["open", "physics-department"]
     assert sshare.main(["-U", "-u", "ben", "--format", "Account%256", "--noheader"]) == 0
     assert capsys.readouterr().out.split() == ["physics-department"]
 
 
-def test_who_has_no_account_has_none_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_user_without_account_has_none_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert sshare.main(["-U", "--format", "Account%256", "--noheader"]) == 0
     assert capsys.readouterr().out == ""
     assert sshare.main(["-h", "-P", "-o", "account,user,rawusage,effectvusage"]) == 0
     assert " root|eva|20|0.250000" in capsys.readouterr().out.splitlines()
 
 
-def test_a_report_tells_what_accounts_and_their_users_had(
+def test_sreport_shows_usage_of_accounts_and_users(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked: dict[str, object] = {}
+    received_query: dict[str, object] = {}
     rows = [{"account": "open", "user": user, "core_ms": hours * 3_600_000} for user, hours in (("ana", 3), ("ben", 5))]
 
-    def usage(_: Agent, path: str, **query: object) -> list[dict[str, Any]]:
-        asked.update(query)
+    def usage(_: AgentClient, path: str, **query: object) -> list[dict[str, Any]]:
+        received_query.update(query)
         return [*rows, rows[0]]  # two days of hers
 
-    monkeypatch.setattr(Agent, "get", usage)
+    monkeypatch.setattr(AgentClient, "get", usage)
     words = ["cluster", "AccountUtilizationByUser", "start=2026-12-01T12:00", "end=2026-12-03T12:00", "-t", "hours"]
     assert sreport.main([*words, "-nP", "format=Account,Login,Used"]) == 0
     assert capsys.readouterr().out.splitlines() == ["open||11", "open|ana|6", "open|ben|5"]
-    assert asked == {"first": "2026-12-01", "last": "2026-12-03"}
+    assert received_query == {"first": "2026-12-01", "last": "2026-12-03"}
     assert sreport.main(["user", "top", "users=ben"]) == 0
-    said = capsys.readouterr().out.splitlines()
-    assert (said[2], said[-1].split()) == (
+    output = capsys.readouterr().out.splitlines()
+    assert (output[2], output[-1].split()) == (
         "Usage reported in CPU Minutes",
         ["fofoca", "ben", "ben", "open", "300", "0"],
     )
@@ -76,14 +78,14 @@ def test_a_report_tells_what_accounts_and_their_users_had(
         sreport.main(["job", "sizesbyaccount"])
 
 
-def test_limits_are_set_in_slurms_words(told: list[tuple[str, str, Any]]) -> None:
+def test_sacctmgr_sets_limits(told: list[tuple[str, str, Any]]) -> None:
     words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=-1"]
     assert sacctmgr.main(words) == 0
     limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "jobs_max": 0}
     assert told == [("PUT", "/v1/settings/user/ana", {"account": "open", "shares": 5, **limits})]
 
 
-def test_a_waiting_job_is_changed_in_slurms_words(told: list[tuple[str, str, Any]]) -> None:
+def test_scontrol_updates_pending_job(told: list[tuple[str, str, Any]]) -> None:
     now_unix_s = time.time()
     assert scontrol.main(["update", "JobId=1001", "StartTime=now", "Nice=5"]) == 0
     assert scontrol.main(["update", "JobId=1001", "Priority=7"]) == 0

@@ -6,20 +6,27 @@ import pytest
 
 from node.base.errors import ApiProblem
 from node.slurm.commands import sacct, scancel, scontrol, seff, squeue
-from node.slurm.commands.agent_client import Agent
+from node.slurm.commands.agent_client import AgentClient
 
-ASKED = {"cpu_milli": 4000, "memory_bytes": 1 << 30, "uid": 1, "gid": 0, "licences": {"matlab": 1}, "account": "phys"}
+JOB_SPEC = {
+    "cpu_milli": 4000,
+    "memory_bytes": 1 << 30,
+    "uid": 1,
+    "gid": 0,
+    "licences": {"matlab": 1},
+    "account": "phys",
+}
 
 
 @pytest.fixture(autouse=True)
 def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Jobs that were told to end; there is one, of four cores on one node."""
-    job = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": ASKED, "home": "n1", "waits_for": ""}
+    job = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": JOB_SPEC, "home": "n1", "waits_for": ""}
     job |= {"submitted_unix_s": 1.0, "started_unix_s": 1.0, "listed": [], "why": ""}
     requests: list[str] = []
-    monkeypatch.setattr(Agent, "jobs", lambda self, **query: [job])
-    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append(path))
-    monkeypatch.setattr(squeue, "own_name", lambda: "ana")
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [job])
+    monkeypatch.setattr(AgentClient, "request", lambda self, method, path, body=None: requests.append(path))
+    monkeypatch.setattr(squeue, "current_user", lambda: "ana")
     return requests
 
 
@@ -34,12 +41,12 @@ def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         ("--account=bio", False),
     ],
 )
-def test_squeue_shows_what_is_asked_for(words: str, matches: bool, capsys: pytest.CaptureFixture[str]) -> None:
+def test_squeue_applies_filter(words: str, matches: bool, capsys: pytest.CaptureFixture[str]) -> None:
     assert squeue.main(["-h", "-o", "%i", words]) == 0
     assert capsys.readouterr().out == "7\n" * matches
 
 
-def test_squeue_tells_states_alone_where_that_is_all_that_is_wanted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_squeue_only_job_state_prints_only_states(capsys: pytest.CaptureFixture[str]) -> None:
     assert squeue.main(["-h", "--only-job-state", "-j", "7"]) == 0
     assert capsys.readouterr().out.split() == ["7", "RUNNING"]
 
@@ -56,12 +63,12 @@ def test_squeue_tells_states_alone_where_that_is_all_that_is_wanted(capsys: pyte
         ("--wckeys=x", False),
     ],
 )
-def test_sacct_shows_what_is_asked_for(words: str, matches: bool, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sacct_applies_filter(words: str, matches: bool, capsys: pytest.CaptureFixture[str]) -> None:
     assert sacct.main(["-Xna", "-o", "jobid%-1", words]) == 0
     assert capsys.readouterr().out.split() == ["7"] * matches
 
 
-def test_scancel_ends_no_job_that_a_filter_leaves_out(ended: list[str]) -> None:
+def test_scancel_spares_jobs_excluded_by_filter(ended: list[str]) -> None:
     for words in (["--qos=long"], ["--wckey=x"], ["--user=root"], ["--state=PENDING"]):
         assert scancel.main([*words, "--account=phys"]) == 0
     assert ended == []
@@ -69,13 +76,13 @@ def test_scancel_ends_no_job_that_a_filter_leaves_out(ended: list[str]) -> None:
     assert ended == ["/v1/jobs/7"]
 
 
-def test_a_filter_that_leaves_nothing_of_the_named_elements_ends_nothing(
+def test_filter_that_excludes_all_named_elements_cancels_nothing(
     ended: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    array = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": {**ASKED, "array": "0-9"}}
+    array = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": {**JOB_SPEC, "array": "0-9"}}
     array["untried"] = {"waiting": "2-6"}
     listed = [{"index": 8, "state": "running", "node": "n1", "attempt": 1, "started_unix_s": 1.0, "job_id": 2001}]
-    monkeypatch.setattr(Agent, "jobs", lambda self, **query: [array | {"listed": listed}])
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [array | {"listed": listed}])
     assert scancel.main(["--state=PENDING", "7_8"]) == scancel.main(["--state=PENDING", "2001"]) == 0
     assert scancel.main(["--name=", "--partition=", "7"]) == 0
     assert ended == []
@@ -84,37 +91,35 @@ def test_a_filter_that_leaves_nothing_of_the_named_elements_ends_nothing(
 
 
 @pytest.mark.parametrize(("waits_for", "asked"), [("", 3), ("resources", 1)])
-def test_a_job_that_is_just_being_started_gets_its_signal(
-    waits_for: str, asked: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    answers = [ApiProblem(409, {"title": "nothing runs"})] * 2
+def test_signal_is_retried_for_starting_job(waits_for: str, asked: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [ApiProblem(409, {"title": "nothing runs"})] * 2
     paths: list[str] = []
 
-    def ask(_: Agent, method: str, path: str, body: object = None) -> None:
+    def fake_request(_: AgentClient, method: str, path: str, body: object = None) -> None:
         paths.append(path)
-        if answers:
-            raise answers.pop()
+        if errors:
+            raise errors.pop()
 
-    monkeypatch.setattr(Agent, "ask", ask)
-    monkeypatch.setattr(Agent, "jobs", lambda self, **query: [{"state": "pending", "waits_for": waits_for}])
-    monkeypatch.setattr(scancel, "LOOK_S", 0.0)
+    monkeypatch.setattr(AgentClient, "request", fake_request)
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [{"state": "pending", "waits_for": waits_for}])
+    monkeypatch.setattr(scancel, "POLL_S", 0.0)
     assert scancel.main(["--signal=USR1", "7"]) == 0
     assert paths == ["/v1/jobs/7/signal"] * asked
 
 
-def test_seff_says_which_job_there_is_not(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(Agent, "jobs", lambda self, **query: [])
+def test_seff_reports_unknown_job(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [])
     assert seff.main(["8"]) == 1
     assert capsys.readouterr().err == "Job not found: 8\n"
 
 
-def test_suspending_an_array_stops_all_that_runs_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suspending_array_freezes_all_running_elements(monkeypatch: pytest.MonkeyPatch) -> None:
     states = ("running", "running", "pending")
     listed = [{"index": index, "state": state, "job_id": 2001 + 1000 * index} for index, state in enumerate(states)]
-    asked: list[str] = []
-    monkeypatch.setattr(Agent, "jobs", lambda self, **query: [{"id": 1001, "listed": listed}])
-    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: asked.append(path))
+    paths: list[str] = []
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [{"id": 1001, "listed": listed}])
+    monkeypatch.setattr(AgentClient, "request", lambda self, method, path, body=None: paths.append(path))
     for words, tasks in (("1001", [0, 1]), ("1001_1", [1]), ("2001", [0]), ("3001", [1])):
-        asked.clear()
+        paths.clear()
         assert scontrol.main(["suspend", words]) == 0
-        assert asked == [f"/v1/jobs/1001/freeze?task={index}" for index in tasks]
+        assert paths == [f"/v1/jobs/1001/freeze?task={index}" for index in tasks]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidValue
-from node.slurm.host_files import with_hosts_of_files
+from node.slurm.host_files import expand_host_files
 
 
 @pytest.mark.parametrize(
@@ -20,19 +20,23 @@ from node.slurm.host_files import with_hosts_of_files
     ],
     ids=["lines", "commas", "Notepad", "PowerShell"],
 )
-def test_a_files_hosts_take_its_place(content: bytes, tmp_path: Path) -> None:
+def test_host_file_is_replaced_by_its_hosts(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "hosts"
     path.write_bytes(content)
-    assert with_hosts_of_files({"nodefile": str(path), "exclude": str(path), "ntasks": "2"}) == {
+    assert expand_host_files({"nodefile": str(path), "exclude": str(path), "ntasks": "2"}) == {
         "nodelist": "n1,n[3-4]",
         "exclude": "n1,n[3-4]",
         "ntasks": "2",
     }
 
 
-def test_a_list_is_no_file_and_a_file_without_hosts_no_list(tmp_path: Path) -> None:
-    assert with_hosts_of_files({"nodelist": "n1,n2"}) == {"nodelist": "n1,n2"}
+def test_host_list_is_not_read_as_file_and_unusable_file_is_rejected(tmp_path: Path) -> None:
+    assert expand_host_files({"nodelist": "n1,n2"}) == {"nodelist": "n1,n2"}
     (tmp_path / "empty").write_text("# none\n")
-    for path, why in ((tmp_path / "empty", "it has none"), (tmp_path, "Is a directory"), ("./no", "No such file")):
-        with pytest.raises(InvalidValue, match=why):
-            with_hosts_of_files({"nodelist": str(path)})
+    for path, expected_error in (
+        (tmp_path / "empty", "it has none"),
+        (tmp_path, "Is a directory"),
+        ("./no", "No such file"),
+    ):
+        with pytest.raises(InvalidValue, match=expected_error):
+            expand_host_files({"nodelist": str(path)})

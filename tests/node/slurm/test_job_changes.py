@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 
-from node.api.jobs.update_job import UpdateBody, changed
+from node.api.jobs.update_job import UpdateBody, apply_update
 from node.api.schema import render
 from node.base.errors import InvalidValue
 from node.slurm.job_changes import change_body
@@ -17,8 +17,8 @@ from tests.node.slurm.test_variables import submitted
 
 def updated(options: str, **fields: str) -> JobSpec:
     spec = submitted(options)
-    body = change_body(fields, msgspec.to_builtins(render.asked(spec)), 4)
-    return changed(spec, msgspec.json.decode(json.dumps(body), type=UpdateBody))
+    body = change_body(fields, msgspec.to_builtins(render.request_summary(spec)), 4)
+    return apply_update(spec, msgspec.json.decode(json.dumps(body), type=UpdateBody))
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (4, 1), (2, 3)])
@@ -29,26 +29,26 @@ def updated(options: str, **fields: str) -> JobSpec:
         "-n 8 --gpus-per-task=a100:1", "--gpus=8 --cpus-per-gpu=2 --mem-per-gpu=1G", "-n 4 --gres=gpu:2", "--exclusive",
     ],
 )  # fmt: skip
-def test_other_nodes_are_as_if_asked_for(options: str, before: int, after: int) -> None:
+def test_updating_node_count_matches_submission(options: str, before: int, after: int) -> None:
     assert updated(f"-N {before} {options}", NumNodes=str(after)) == submitted(f"-N {after} {options}")
 
 
-def test_other_tasks_are_as_if_asked_for() -> None:
+def test_updating_task_count_matches_submission() -> None:
     assert updated("-N 3 -c 2", NumNodes="2-2", NumTasks="6") == submitted("-N 2 -n 6 -c 2")
 
 
-def test_cores_are_those_of_all_nodes_and_memory_may_be_that_of_a_core() -> None:
+def test_num_cpus_is_total_over_nodes_and_memory_may_be_per_cpu() -> None:
     request = updated("-N 2", NumCPUs="8", MinMemoryCPU="100").request
     assert (request.cpu_milli, request.memory_bytes) == (4000, 400 << 20)
 
 
-def test_dependencies_are_replaced_as_a_whole() -> None:
+def test_dependencies_are_replaced_entirely() -> None:
     for before in ("afterok:1001?afterok:2001", "singleton"):
         assert updated(f"-d {before}", Dependency="after:3001+5").queueing == submitted("-d after:3001+5").queueing
         assert updated(f"-d {before}", Dependency="").queueing == submitted("").queueing
 
 
 @pytest.mark.parametrize("nodes", ["0", "3"])
-def test_each_node_has_a_task(nodes: str) -> None:
+def test_node_count_must_be_between_one_and_task_count(nodes: str) -> None:
     with pytest.raises(InvalidValue, match=r"gang\.nodes"):
         updated("-n 2", NumNodes=nodes)

@@ -12,15 +12,15 @@ import pytest
 from node.base.notation.task_ranges import element_number, parse_job
 from node.slurm import show
 from node.slurm.accounting import COLUMNS, fields, in_unit, records
-from node.slurm.columns import by_letters, by_names, in_order, table
-from node.slurm.commands.agent_client import Agent
+from node.slurm.columns import by_letters, by_names, sort_items, table
+from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.scontrol import main as scontrol_main
 from node.slurm.commands.seff import main as seff_main
 from node.slurm.commands.sinfo import main as sinfo_main
 from node.slurm.commands.squeue import main as squeue_main
 from node.slurm.documents import jobs_document
-from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, moment
-from node.slurm.job_selection import by_jobs
+from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, format_timestamp
+from node.slurm.job_selection import resolve_element_ids
 from node.slurm.jobs import NO_FILE, lines, read_states
 from node.slurm.nodes import features, partitions
 from node.slurm.nodes import state_of as node_state
@@ -32,7 +32,7 @@ RESULT = {"exit_code": 0, "signal": None, "started_unix_s": 1000.0, "ended_unix_
 
 def job(state: str = "running", **more: Any) -> dict[str, Any]:
     """A job as GET /v1/jobs tells it."""
-    asked = {"cpu_milli": 1500, "memory_bytes": 2 << 30, "time_limit_s": 3600, "uid": 1000} | more.pop("asked", {})
+    spec = {"cpu_milli": 1500, "memory_bytes": 2 << 30, "time_limit_s": 3600, "uid": 1000} | more.pop("asked", {})
     usual = {"id": 1001, "name": "fit", "owner": "ana", "submitted_unix_s": 900.0, "started_unix_s": 1000.0}
     return {
         **usual,
@@ -40,7 +40,7 @@ def job(state: str = "running", **more: Any) -> dict[str, Any]:
         "state": state,
         "waits_for": "",
         "why": "",
-        "asked": asked,
+        "asked": spec,
         "listed": [],
         **more,
     }
@@ -55,13 +55,13 @@ def texts(form: str, *jobs: dict[str, Any]) -> list[str]:
     return list(table(by_letters(form, BY_LETTER), [line for each in jobs for line in lines(each)], header=False))
 
 
-def test_what_a_job_wants_of_its_nodes_is_told_as_slurm_writes_it() -> None:
-    asked = {"constraints": ["ssd", "sky|lake", "node not in (n1, n2)", "node=n7"]}
-    assert texts("%f %n %x", job(asked=asked)) == ["ssd&(sky|lake) n7 n[1-2]"]
+def test_node_constraints_are_printed_in_slurm_syntax() -> None:
+    spec = {"constraints": ["ssd", "sky|lake", "node not in (n1, n2)", "node=n7"]}
+    assert texts("%f %n %x", job(asked=spec)) == ["ssd&(sky|lake) n7 n[1-2]"]
     assert texts("%f", job(asked={"constraints": ["sky|lake"]}), job()) == ["sky|lake", "(null)"]
 
 
-def test_an_array_has_a_line_for_each_element_that_began_and_one_for_all_that_wait() -> None:
+def test_array_has_line_per_started_element_and_one_for_pending_elements() -> None:
     untried = {"waiting": "2-6,9", "held": "7", "cancelled": "8"}
     array = job(listed=[task(0, "succeeded"), task(1, "running", "n2")], untried=untried, asked={"array": "0-9%4"})
     array["waits_for"] = "priority"
@@ -75,7 +75,7 @@ def test_an_array_has_a_line_for_each_element_that_began_and_one_for_all_that_wa
     assert texts("%R", job("pending", waits_for="throttle")) == ["(JobArrayTaskLimit)"]
 
 
-def test_a_gang_is_one_line_with_all_its_nodes() -> None:
+def test_gang_is_one_line_with_all_its_nodes() -> None:
     gang = job(listed=[task(r, "running", f"n{1 + r // 2}") for r in range(6)], asked={"nodes": 3, "tasks_per_node": 2})
     assert texts("%i %D %N %C", gang) == ["1001 3 n[1-3] 12"]
 
@@ -90,11 +90,11 @@ def test_a_gang_is_one_line_with_all_its_nodes() -> None:
         ("succeeded", {}, "CD", "None"),
     ],
 )
-def test_how_a_job_ended_is_one_of_slurms_states(state: str, result: dict[str, Any], compact: str, reason: str) -> None:
+def test_job_result_maps_to_slurm_state(state: str, result: dict[str, Any], compact: str, reason: str) -> None:
     assert texts("%t %r", job(state, listed=[task(0, state, **result)])) == [f"{compact} {reason}"]
 
 
-def test_widths_cut_and_fill_and_doubled_signs_are_none() -> None:
+def test_widths_truncate_and_pad_and_double_percent_is_dropped() -> None:
     assert texts("%.6i %4j<%2u>", job()) == ["  1001 fit <an>"]
     assert texts("%i%%|%T", job()) == ["1001|RUNNING"]
     long = by_names("JobArrayID:8,StateCompact:.4,Reason", BY_NAME)
@@ -104,19 +104,19 @@ def test_widths_cut_and_fill_and_doubled_signs_are_none() -> None:
     ]
     separated = by_names("JobID:<>,Name:.<>,State:4<>", BY_NAME)
     assert list(table(separated, lines(job(asked={"title": "x" * 30})), header=False)) == [f"1001<>{'x' * 30}<>RUNN<>"]
-    for wrong in ("nothing", "%1"):
+    for invalid in ("nothing", "%1"):
         with pytest.raises(OptionError):
-            by_letters(wrong, BY_LETTER)
+            by_letters(invalid, BY_LETTER)
 
 
-def test_a_column_that_there_is_not_is_told_of_and_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_column_is_reported_and_omitted(capsys: pytest.CaptureFixture[str]) -> None:
     (field,) = by_names("Colour,JobID", BY_NAME)
     assert field.column.header == "JOBID"
     assert list(table([field], lines(job()), header=False)) == ["1001".ljust(20)]
     assert "Invalid job format specification: Colour" in capsys.readouterr().err
 
 
-def test_accounts_tell_what_a_script_used_in_its_batch_step() -> None:
+def test_sacct_reports_script_usage_in_batch_step() -> None:
     ended = job("succeeded", listed=[task(0, "succeeded", memory_peak_bytes=5 << 20)], ended_unix_s=1061.5)
     ended["asked"]["directory"] = "/home/ana"
     columns = fields("JobID,State,ExitCode,ElapsedRaw,MaxRSS,TotalCPU,ReqMem")
@@ -132,19 +132,21 @@ def test_accounts_tell_what_a_script_used_in_its_batch_step() -> None:
         fields("JobID,Colour")
 
 
-def test_moments_are_written_as_their_reader_wants_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    for form, said in (
+def test_timestamps_follow_slurm_time_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    for form, expected in (
         ("%s", "1000"),
-        ("standard", moment(1000)),
+        ("standard", format_timestamp(1000)),
         ("relative", time.strftime("%-d %b %Y", time.localtime(1000))),
     ):
         monkeypatch.setenv("SLURM_TIME_FORMAT", form)
         (start,) = fields("Start")
-        assert texts("%S", job(listed=[task(0, "running")])) == [said]
-        assert [start.column.value(record) for record in records([job(listed=[task(0, "running")])], None)] == [said]
+        assert texts("%S", job(listed=[task(0, "running")])) == [expected]
+        assert [start.column.value(record) for record in records([job(listed=[task(0, "running")])], None)] == [
+            expected
+        ]
 
 
-def test_memory_is_told_in_the_unit_that_is_asked_for() -> None:
+def test_memory_is_printed_in_requested_unit() -> None:
     assert [in_unit("5120K", unit) for unit in "KMG"] == ["5120K", "5M", "0.00G"]
     (of_job,) = fields("ReqMem", "K")
     assert of_job.column.value(next(records([job()], None))) == f"{2 << 20}K"
@@ -152,31 +154,31 @@ def test_memory_is_told_in_the_unit_that_is_asked_for() -> None:
     assert of_job.column.value(next(records([job()], None))) == "billing=2,cpu=2,mem=2048M,node=1"
 
 
-def test_a_job_is_listed_by_the_name_that_its_user_gave_it() -> None:
+def test_job_is_listed_by_its_original_name() -> None:
     assert texts("%j %k", job(asked={"title": "fit of a/b", "comment": "c"})) == ["fit of a/b c"]
 
 
-def test_jobs_are_sorted_as_asked() -> None:
+def test_jobs_are_sorted_as_requested() -> None:
     """Scripts cancel the first one that is listed."""
     jobs = [{**job("pending"), "id": 1000 * n + 1, "submitted_unix_s": 900.0 + n % 11} for n in (2, 10, 9)]
     listed = [line for each in jobs for line in lines(each)]
 
     def ids(order: str) -> list[int]:
-        return [line.job["id"] // 1000 for line in in_order(listed, order, BY_LETTER, SORT_KEYS)]
+        return [line.job["id"] // 1000 for line in sort_items(listed, order, BY_LETTER, SORT_KEYS)]
 
     assert [ids("i"), ids("-i"), ids("+V"), ids("u,-V")] == [[2, 9, 10], [10, 9, 2], [2, 9, 10], [10, 9, 2]]
     with pytest.raises(OptionError, match="Invalid sort"):
         ids("i,!")
 
 
-def test_what_a_signal_ended_has_no_exit_code() -> None:
+def test_job_killed_by_signal_has_no_exit_code() -> None:
     killed = job("failed", listed=[task(0, "failed", exit_code=143, signal=15)])
     assert [line.exit_code for line in lines(killed)] == ["0:15"]
     cancelled = job("cancelled", listed=[task(0, "cancelled", exit_code=143, signal=15)])
     assert [(line.exit_code, line.step_exit_code) for line in lines(cancelled)] == [("0:0", "0:15")]
 
 
-def test_every_column_has_something_to_say_of_a_job_that_waits_and_of_one_that_ended() -> None:
+def test_every_column_has_value_for_pending_and_finished_jobs() -> None:
     for each in (job("pending", waits_for="hold", started_unix_s=0.0), job("failed", listed=[task(0, "failed")])):
         (line,) = lines(each)
         assert all(isinstance(column.value(line), str) for column in BY_LETTER.values())
@@ -184,7 +186,7 @@ def test_every_column_has_something_to_say_of_a_job_that_waits_and_of_one_that_e
             assert all(isinstance(column.value(record), str) for column, _ in COLUMNS.values())
 
 
-def test_states_are_read_by_long_and_short_names() -> None:
+def test_states_are_parsed_by_long_and_short_names() -> None:
     assert read_states(["pd", "RUNNING"]) == {"PENDING", "RUNNING"}
     assert "TIMEOUT" in read_states(["all"])
     with pytest.raises(ValueError, match="gone"):
@@ -192,21 +194,21 @@ def test_states_are_read_by_long_and_short_names() -> None:
 
 
 def node(name: str, committed: int, **more: Any) -> dict[str, Any]:
-    room = {"cpu_milli": 4000, "memory_bytes": 8 << 30}
+    capacity = {"cpu_milli": 4000, "memory_bytes": 8 << 30}
     usual = {"state": "alive", "accepting": True, "containers": 0, "labels": {"rack": name}, "permitted": {"cpu": 1.0}}
-    return {"name": name, "allocatable": room, "committed": {"cpu_milli": committed}, **usual, **more}
+    return {"name": name, "allocatable": capacity, "committed": {"cpu_milli": committed}, **usual, **more}
 
 
 def sinfo(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
     fast = {"kind": "partition", "name": "fast", "constraints": ["rack in (n1, n2)"], "default": False, "open": True}
     fast |= {"time_limit_max_s": 60, "time_limit_default_s": None}
     nodes = [node("n1", 500), node("n2", 0), node("n3", 4000)]
-    monkeypatch.setattr(Agent, "get", lambda self, path: nodes if path == "/v1/nodes" else [fast])
+    monkeypatch.setattr(AgentClient, "get", lambda self, path: nodes if path == "/v1/nodes" else [fast])
     assert sinfo_main(["-h", *words]) == 0
     return capsys.readouterr().out.splitlines()
 
 
-def test_sinfo_puts_nodes_on_one_line_that_look_the_same(
+def test_sinfo_groups_identical_nodes_on_one_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert sinfo(monkeypatch, capsys, "-o", "%A/%D/%C") == ["2/1/3/5/7/0/12"]
@@ -215,7 +217,7 @@ def test_sinfo_puts_nodes_on_one_line_that_look_the_same(
     assert sinfo(monkeypatch, capsys, "-N", "-p", "all", "-o", "%N %t") == ["n1 mix", "n2 idle", "n3 alloc"]
 
 
-def test_scontrol_has_its_values_where_scripts_look_for_them() -> None:
+def test_scontrol_prints_values_where_scripts_expect_them() -> None:
     array = job(home="n1", asked={"array": "0-9"}, listed=[task(3, "running")])
     lines_of_job = show.text(show.job_entry(next(lines(array))), one_line=False).splitlines()
     assert lines_of_job[0] == f"JobId={element_number(1001, 3)} ArrayJobId=1001 ArrayTaskId=3 JobName=fit"
@@ -225,7 +227,7 @@ def test_scontrol_has_its_values_where_scripts_look_for_them() -> None:
     assert show.text(show.job_entry(next(lines(job(home="n1")))), one_line=True).count("\n") == 0
 
 
-def test_nodes_have_slurms_states_and_partitions_their_nodes() -> None:
+def test_nodes_have_slurm_states_and_partitions_list_their_nodes() -> None:
     nodes = [
         node("n1", 0),
         node("n2", 500),
@@ -241,16 +243,16 @@ def test_nodes_have_slurms_states_and_partitions_their_nodes() -> None:
     assert [each["name"] for each in fast.nodes] == ["n2", "n3"]
 
 
-def test_what_users_wrote_forges_no_line_and_moves_no_cursor() -> None:
-    asked = {"title": "fit\x1b[2J", "comment": "mine\nJobId=7 JobState=FAILED"}
-    assert texts("%j|%k", job(asked=asked)) == ["fit\\x1b[2J|mine\\nJobId=7 JobState=FAILED"]
-    (line,) = lines(job(asked=asked, home="n1"))
+def test_user_text_cannot_forge_lines_or_move_cursor() -> None:
+    spec = {"title": "fit\x1b[2J", "comment": "mine\nJobId=7 JobState=FAILED"}
+    assert texts("%j|%k", job(asked=spec)) == ["fit\\x1b[2J|mine\\nJobId=7 JobState=FAILED"]
+    (line,) = lines(job(asked=spec, home="n1"))
     shown = show.text(show.job_entry(line), one_line=False)
     assert "\x1b" not in shown
     assert [each.split()[0] for each in shown.splitlines() if each.split()[0].startswith("JobId=")] == ["JobId=1001"]
 
 
-def test_elements_of_arrays_go_by_numbers_that_all_readers_of_json_keep() -> None:
+def test_array_element_ids_are_safe_for_json_parsers() -> None:
     """What was tried has the id that its home gave it, what waits the array's, as in Slurm."""
     listed = [task(0, "succeeded") | {"job_id": 2001}, task(2, "running") | {"job_id": 1001}]
     array = job(asked={"array": "0-9", "directory": "/"}, listed=listed, untried={"waiting": "3-9"}, untouched=[3, 9])
@@ -262,15 +264,15 @@ def test_elements_of_arrays_go_by_numbers_that_all_readers_of_json_keep() -> Non
         "1001", "2001", "2001.batch", "1001", "1001.batch",
     ]  # fmt: skip
     named = [(2001, ()), (1001, ((4, 5),)), (7, ())]
-    assert by_jobs([array], named) == [(1001, ((0, 0),)), (1001, ((4, 5),)), (7, ())]
+    assert resolve_element_ids([array], named) == [(1001, ((0, 0),)), (1001, ((4, 5),)), (7, ())]
 
 
-def test_an_element_of_an_earlier_release_keeps_its_number() -> None:
+def test_array_element_from_earlier_release_keeps_its_number() -> None:
     (line,) = lines(job(asked={"array": "0-9"}, listed=[task(3, "running")]))
     assert parse_job(str(line.number)) == (1001, ((3, 3),))
 
 
-def test_columns_are_parted_by_what_was_asked_for() -> None:
+def test_columns_use_requested_separator() -> None:
     """Open OnDemand parts them by a control character."""
     fields = by_names("JobID:\x1f,StateCompact:|", BY_NAME)
     assert list(table(fields, lines(job()), header=False)) == ["1001\x1fR|"]
@@ -278,70 +280,70 @@ def test_columns_are_parted_by_what_was_asked_for() -> None:
     assert len(head.split("|")) == len(row.split("|")) == len(BY_LETTER)
 
 
-def test_a_node_tells_how_many_gpus_are_taken() -> None:
+def test_node_shows_allocated_gpus() -> None:
     taken = {"cpu_milli": 1000, "memory_bytes": 1 << 30, "extra": {"gpu": 1}}
     text = show.text(show.node_entry(node("n1", 0) | {"committed": taken}, []), one_line=True)
     assert " AllocTRES=cpu=1,mem=1G,gres/gpu=1 " in f"{text} "
 
 
-def test_details_tell_what_a_job_has_on_its_nodes() -> None:
+def test_details_show_jobs_resources_per_node() -> None:
     (line,) = lines(job(home="n1", listed=[task(0, "running")]))
     assert "Nodes=n1 CPU_IDs=0-1 Mem=2048 GRES=" in show.text(show.job_entry(line, details=True), one_line=True)
     assert "CPU_IDs" not in show.text(show.job_entry(line), one_line=True)
 
 
-def test_jobs_that_wait_have_the_start_that_the_queue_expects(
+def test_pending_jobs_show_start_time_expected_by_queue(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = time.time()
     waiting = [
-        job("pending", id=id_, started_unix_s=0.0, home="n1", waits_for=why, asked={"begin_unix_s": begin})
-        for id_, why, begin in ((1001, "resources", 0), (2001, "priority", 0), (3001, "begin", now + 5000))
+        job("pending", id=id_, started_unix_s=0.0, home="n1", waits_for=reason, asked={"begin_unix_s": begin})
+        for id_, reason, begin in ((1001, "resources", 0), (2001, "priority", 0), (3001, "begin", now + 5000))
     ]
     queue = {"jobs": [{"job": 1001, "start_in_s": 1000.0}, {"job": 2001, "start_in_s": None}]}
-    monkeypatch.setattr(Agent, "jobs", lambda self, **_: [dict(each) for each in waiting])
-    monkeypatch.setattr(Agent, "glance", lambda self, path: queue)
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **_: [dict(each) for each in waiting])
+    monkeypatch.setattr(AgentClient, "get_once", lambda self, path: queue)
     monkeypatch.setenv("SLURM_TIME_FORMAT", "%s")
     assert squeue_main(["--start", "-h", "-o", "%i %S %e"]) == 0
-    told = dict(line.split(" ", 1) for line in capsys.readouterr().out.splitlines())
-    start, end = map(int, told["1001"].split())
+    times_by_job = dict(line.split(" ", 1) for line in capsys.readouterr().out.splitlines())
+    start, end = map(int, times_by_job["1001"].split())
     assert 0 <= start - int(now + 1000) <= 60
     assert end - start == 3600
-    assert told["2001"] == "N/A N/A"
-    assert told["3001"] == f"{int(now + 5000)} {int(now + 8600)}"
+    assert times_by_job["2001"] == "N/A N/A"
+    assert times_by_job["3001"] == f"{int(now + 5000)} {int(now + 8600)}"
     assert scontrol_main(["-o", "show", "job"]) == 0
     starts = re.findall(r" StartTime=(\S+) ", capsys.readouterr().out)
     assert (starts[0].isdecimal(), starts[1]) == (True, "Unknown")
 
 
-def test_seff_tells_of_an_array_how_its_first_bad_element_ended(
+def test_seff_shows_exit_code_of_first_failed_array_element(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for ended, said in (({"exit_code": 3}, "3"), ({"signal": 15}, "0:15"), ({"last_lines": NO_FILE[0]}, "0:53")):
+    for ended, expected in (({"exit_code": 3}, "3"), ({"signal": 15}, "0:15"), ({"last_lines": NO_FILE[0]}, "0:53")):
         tasks = [task(0, "succeeded"), task(1, "failed", memory_peak_bytes=1, **ended)]
         tasks[0]["result"]["memory_peak_bytes"] = 1
         array = job("failed", listed=tasks, asked={"array": "0-1"})
-        monkeypatch.setattr(Agent, "jobs", lambda _, array=array, **__: [array])
+        monkeypatch.setattr(AgentClient, "jobs", lambda _, array=array, **__: [array])
         assert seff_main(["1001"]) == 0
-        assert f"State: FAILED (exit code {said})" in capsys.readouterr().out.splitlines()
+        assert f"State: FAILED (exit code {expected})" in capsys.readouterr().out.splitlines()
 
 
-def test_sacct_takes_128_off_a_scripts_code_as_slurms_does() -> None:
+def test_sacct_subtracts_128_from_script_exit_code_like_slurm() -> None:
     (column,) = fields("ExitCode")
-    for ended, said in (({"exit_code": 255}, "127:0"), ({"signal": 11}, "11:0"), ({"signal": 9}, "0:9")):
+    for ended, expected in (({"exit_code": 255}, "127:0"), ({"signal": 11}, "11:0"), ({"signal": 9}, "0:9")):
         script = job("failed", listed=[task(0, "failed", **ended)], asked={"directory": "/home/ana"})
-        told = records([script], lambda _: ())
-        assert [column.column.value(record) for record in told] == [said, said]
+        script_records = records([script], lambda _: ())
+        assert [column.column.value(record) for record in script_records] == [expected, expected]
 
 
-def test_what_was_cancelled_before_it_ran_ended_then() -> None:
+def test_job_cancelled_before_start_ends_at_cancellation_time() -> None:
     (end,) = fields("End")
     array = job("cancelled", started_unix_s=0.0, untried={"cancelled": "0-9"}, asked={"array": "0-9"})
     for each in (job("cancelled", started_unix_s=0.0), array):
         (record,) = records([each | {"ended_unix_s": 1061.0}], None)
-        assert (end.column.value(record), record.line.run_s()) == (moment(1061.0), 0.0)
+        assert (end.column.value(record), record.line.run_s()) == (format_timestamp(1061.0), 0.0)
 
 
-def test_no_label_of_what_a_node_can_do_is_a_feature():
-    able = (*requirements.MEASURED_LABELS, *requirements.MISSING_GRANTS, "ranges", "limits", "max.disk")
-    assert features({"labels": {**dict.fromkeys(able, "yes"), "ssd": ""}}) == "ssd"
+def test_capability_labels_are_not_features():
+    capability_labels = (*requirements.MEASURED_LABELS, *requirements.MISSING_GRANTS, "ranges", "limits", "max.disk")
+    assert features({"labels": {**dict.fromkeys(capability_labels, "yes"), "ssd": ""}}) == "ssd"

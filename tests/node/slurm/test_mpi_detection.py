@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from node.slurm.commands.mpi import kind_of
+from node.slurm.commands.mpi import detect_mpi
 
 
 @pytest.mark.skipif(not (shutil.which("mpif90.mpich") and shutil.which("gfortran")), reason="needs MPICH and gfortran")
 def test_fortran_program_built_with_mpich_is_detected(tmp_path: Path) -> None:
     (tmp_path / "main.f90").write_text("program main\ninteger status\ncall MPI_Init(status)\nend program\n")
     subprocess.run(["mpif90.mpich", "main.f90", "-o", "main"], cwd=tmp_path, check=True)
-    assert kind_of(str(tmp_path / "main")) == "pmi2"
+    assert detect_mpi(str(tmp_path / "main")) == "pmi2"

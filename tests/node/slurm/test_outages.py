@@ -12,14 +12,14 @@ import pytest
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.slurm.commands import agent_client, program
 
-AWAY = ApiProblem(503, {"type": agent_client.HOME_AWAY, "detail": "node n1: it does not answer"})
+HOME_UNREACHABLE = ApiProblem(503, {"type": agent_client.HOME_UNREACHABLE, "detail": "node n1: it does not answer"})
 
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Where the agent's socket would be."""
     monkeypatch.setenv("FOFOCA_LAB_USERS", f"none:unix://{tmp_path}/s")
-    monkeypatch.setattr(agent_client, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(agent_client, "RETRY_FOR_S", 0.3)
     monkeypatch.setattr(agent_client, "PAUSE_S", 0.01)
     return tmp_path / "s"
 
@@ -36,7 +36,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ],
 )
 @pytest.mark.usefixtures("place")
-def test_an_outage_is_told_in_slurms_words(command: str, words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_outage_is_reported_with_slurms_message(command: str, words: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *arguments = command.split()
     assert program.run(name, arguments) == 1
     out, err = capsys.readouterr()
@@ -44,7 +44,7 @@ def test_an_outage_is_told_in_slurms_words(command: str, words: str, capsys: pyt
 
 
 @pytest.mark.parametrize("options", [["-h"], ["--json"]])
-def test_an_agent_that_restarts_is_waited_for(
+def test_command_waits_for_restarting_agent(
     place: Path, capsys: pytest.CaptureFixture[str], options: list[str]
 ) -> None:
     def serve() -> None:
@@ -65,28 +65,28 @@ def test_an_agent_that_restarts_is_waited_for(
     out, err = capsys.readouterr()
     assert "no answer from n7" in err, "who reads the list knows that it may lack jobs"
     if options == ["--json"]:
-        told = json.loads(out)
-        assert (told["jobs"], told["errors"]) == ([], [])
-        assert "no answer from n7" in told["warnings"][0]["description"], "and so does a program"
+        document = json.loads(out)
+        assert (document["jobs"], document["errors"]) == ([], [])
+        assert "no answer from n7" in document["warnings"][0]["description"], "and so does a program"
 
 
 @pytest.mark.usefixtures("place")
-def test_nothing_is_done_twice() -> None:
+def test_only_idempotent_requests_are_retried() -> None:
     """What may have been taken is not sent again, unless doing it again changes nothing."""
-    asked: list[str] = []
+    sent: list[str] = []
 
-    def ask(method: str, error: Exception) -> None:
+    def send_failing(method: str, error: Exception) -> None:
         def once() -> None:
-            asked.append(method)
+            sent.append(method)
             raise error
 
-        agent_client.patiently(once, method)
+        agent_client.with_retries(once, method)
 
     with pytest.raises(AgentUnreachable):
-        ask("POST", AgentUnreachable("n1", "the connection broke"))
-    with pytest.raises(agent_client.OutOfReach, match="does not answer"):
-        ask("POST", AWAY)
-    assert asked == ["POST", "POST"]
-    with pytest.raises(agent_client.OutOfReach):
-        ask("DELETE", AWAY)
-    assert len(asked) > 4
+        send_failing("POST", AgentUnreachable("n1", "the connection broke"))
+    with pytest.raises(agent_client.ClusterUnreachable, match="does not answer"):
+        send_failing("POST", HOME_UNREACHABLE)
+    assert sent == ["POST", "POST"]
+    with pytest.raises(agent_client.ClusterUnreachable):
+        send_failing("DELETE", HOME_UNREACHABLE)
+    assert len(sent) > 4

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from node.slurm.job_id_ports import port_doubt
+from node.slurm.job_id_ports import port_warning
 from scheduler.model.job_id import make_job_id
 
 IDS = [make_job_id(sequence, 7) for sequence in range(1, 500)]
@@ -19,11 +19,11 @@ IDS = [make_job_id(sequence, 7) for sequence in range(1, 500)]
         ("torchrun --master_port $((30000 + ${SLURM_JOB_ID:-0}%20000)) train.py", 20_000),
     ],
 )
-def test_a_port_that_many_jobs_would_share_is_told_of_with_a_remedy_that_works(line, divisor):
-    doubt = port_doubt(f"#!/bin/sh\n{line}\n")
-    assert doubt.startswith("line 2 ")
-    assert f"({len({each % divisor for each in IDS})})" in doubt
-    better = int(re.search(r"% (\d+)", doubt)[1])
+def test_colliding_port_gets_warning_with_working_fix(line, divisor):
+    warning = port_warning(f"#!/bin/sh\n{line}\n")
+    assert warning.startswith("line 2 ")
+    assert f"({len({each % divisor for each in IDS})})" in warning
+    better = int(re.search(r"% (\d+)", warning)[1])
     assert len({each % better for each in IDS}) == len(IDS)
 
 
@@ -36,5 +36,5 @@ def test_a_port_that_many_jobs_would_share_is_told_of_with_a_remedy_that_works(l
         "echo port of $SLURM_JOB_ID",
     ],
 )
-def test_other_lines_are_left_alone(line):
-    assert port_doubt(f"#!/bin/sh\n{line}\n") == ""
+def test_other_lines_get_no_warning(line):
+    assert port_warning(f"#!/bin/sh\n{line}\n") == ""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from tests.node.slurm.conformance import OF_CLIENTS, read_questions
-from tests.references import kept
+from tests.node.slurm.conformance import CLIENT_RESULTS, read_questions
+from tests.references import read_reference
 
 LISTINGS = ("squeue", "sinfo", "sacct", "scontrol show")
 
@@ -15,9 +15,13 @@ def words(line: str) -> set[str]:
     return set(re.findall(r"[A-Za-z][\w-]*", re.sub(r"\\03\d", " ", line))) - {"ID", "ana"}
 
 
-def test_the_questions_have_all_that_open_ondemand_asks() -> None:
-    asked = [line.removeprefix("asked: ") for line in kept(OF_CLIENTS)["Open OnDemand"] if line.startswith("asked: ")]
-    listings = [line for line in asked if line.startswith(LISTINGS)]
+def test_reference_covers_all_open_ondemand_queries() -> None:
+    commands = [
+        line.removeprefix("asked: ")
+        for line in read_reference(CLIENT_RESULTS)["Open OnDemand"]
+        if line.startswith("asked: ")
+    ]
+    listings = [line for line in commands if line.startswith(LISTINGS)]
     questions = [words(question) for question in read_questions()]
     assert len(listings) > 5
     assert [line for line in listings if not any(words(line) <= question for question in questions)] == []

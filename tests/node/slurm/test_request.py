@@ -13,16 +13,16 @@ import pytest
 from node.api.schema.job_schema import read_submission
 from node.base.errors import InvalidValue
 from node.base.host.public_programs import PROGRAMS
-from node.base.notation.job_components import VARIABLE, of_component, variables
+from node.base.notation.job_components import VARIABLE, component_variables, variables
 from node.base.notation.job_syntax import parse_dependencies
 from node.base.notation.task_ranges import element_number
 from node.slurm.commands.program import COMMANDS
 from node.slurm.directives import script_components
-from node.slurm.option_parser import OptionError, refuse
-from node.slurm.request import Submission, doubts, environment, job_body
+from node.slurm.option_parser import OptionError, check_support
+from node.slurm.request import Submission, environment, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH
 from node.slurm.sizes import nodes_for
-from scheduler.model.task_range import fits_ranges
+from scheduler.model.task_range import can_use_ranges
 
 TEXT = "#!/bin/sh\n"
 
@@ -45,19 +45,19 @@ def body(*words: str, **fields: Any) -> dict[str, Any]:
         ("-N 2-4 -c 6", 2, 6, 2),
     ],
 )
-def test_tasks_are_dealt_to_one_container_a_node(words: str, nodes: int, cpus: int, tasks: int) -> None:
+def test_tasks_are_distributed_to_one_container_per_node(words: str, nodes: int, cpus: int, tasks: int) -> None:
     request = body(*words.split())
     assert request.get("gang", {"nodes": 1})["nodes"] == nodes
     assert (request["cpu_milli"], request["script"]["tasks"]) == (1000 * cpus, tasks)
 
 
 @pytest.mark.parametrize(("said", "had"), [("/tmp/ana", "/tmp"), ("/dev/shm/x", "/tmp"), ("/scratch/a", "/scratch/a")])
-def test_a_folder_for_temporary_files_is_there(said: str, had: str) -> None:
+def test_tmpdir_points_to_existing_directory(said: str, had: str) -> None:
     """slurmd takes /tmp where it can't make the submitter's."""
     assert body(environment={"TMPDIR": said})["env"]["TMPDIR"] == had
 
 
-def test_amounts_and_times_are_slurms() -> None:
+def test_amounts_and_times_use_slurm_units() -> None:
     request = body("--mem=2G", "--time=1:30:00", "--gres=gpu:a100:2", "--licenses=matlab:2", "--signal=B:USR1@90")
     assert (request["memory_bytes"], request["time_limit_s"]) == (2 << 30, 5400.0)
     assert (request["extra"], request["queueing"]["licences"]) == ({"gpu": 2, "gpu/a100": 2}, {"matlab": 2})
@@ -68,7 +68,7 @@ def test_amounts_and_times_are_slurms() -> None:
     assert body("-p", "gpu,long")["queueing"] == {"partition": "gpu"}
 
 
-def test_features_are_asked_for_as_there_and_what_is_not_offered_is_refused_with_what_is() -> None:
+def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() -> None:
     assert body("-C", "sky|lake")["constraints"] == ["sky|lake"]
     assert body("-C", "[sky|lake]")["constraints"] == ["(sky|lake)"]  # one node shares them with itself
     with pytest.raises(InvalidValue, match=r"constraint: '\[sky\|lake\]' is not valid; .* allow a mix by a\|b"):
@@ -77,19 +77,19 @@ def test_features_are_asked_for_as_there_and_what_is_not_offered_is_refused_with
         body("-N", "2", "-C", "sky*2")
 
 
-def test_the_components_of_a_job_have_nodes_as_large_as_the_largest_needs() -> None:
+def test_heterogeneous_job_sizes_nodes_for_largest_component() -> None:
     first, second = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}, {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
     request = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
     assert (request["gang"], request["cpu_milli"], request["memory_bytes"]) == ({"nodes": 3}, 4000, 1 << 30)
     assert (request["extra"], request["script"]["tasks"]) == ({"gpu": 1}, 5)
-    told = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
-    assert (told["SLURM_HET_SIZE"], told["SLURM_JOB_NODELIST"], told["SLURM_NTASKS"]) == ("2", "n1", "1")
-    assert of_component(told, 1)["SLURM_JOB_NODELIST"] == told["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
+    env = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
+    assert (env["SLURM_HET_SIZE"], env["SLURM_JOB_NODELIST"], env["SLURM_NTASKS"]) == ("2", "n1", "1")
+    assert component_variables(env, 1)["SLURM_JOB_NODELIST"] == env["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
     with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid; .* nodes are of one kind"):
         job_body(first, Submission(text=TEXT, name="job.sh", directory="/"), [{"partition": "gpu"}])
 
 
-def test_nobody_is_mailed_unless_a_type_says_of_what() -> None:
+def test_mail_is_sent_only_with_mail_type() -> None:
     assert body("--mail-type=END,TIME_LIMIT_80", "--mail-user=ana@example.org")["notify"] == {
         "mail": "ana@example.org", "on": ["end"],
     }  # fmt: skip
@@ -114,7 +114,7 @@ def test_nobody_is_mailed_unless_a_type_says_of_what() -> None:
         ("--gres=none --mincpus=8 -c2", {}, 8, 4096),
     ],
 )
-def test_gpus_are_counted_for_each_node(words: str, extra: dict[str, int], cpus: int, memory_mb: int) -> None:
+def test_gpus_are_counted_per_node(words: str, extra: dict[str, int], cpus: int, memory_mb: int) -> None:
     request = body(*words.split())
     assert (request.get("extra", {}), request["cpu_milli"], request["memory_bytes"] >> 20) == (
         extra,
@@ -123,13 +123,13 @@ def test_gpus_are_counted_for_each_node(words: str, extra: dict[str, int], cpus:
     )
 
 
-def test_who_has_the_node_has_its_memory() -> None:
+def test_exclusive_job_gets_all_node_memory() -> None:
     assert body("--mem=0")["queueing"]["exclusive"] is body("--exclusive")["queueing"]["exclusive"] is True
     assert body("--mem=0")["limit"] == body("--exclusive")["limit"] == {"memory_bytes": 1 << 50}
     assert "limit" not in body("--exclusive", "--mem=4G")
 
 
-def test_a_name_is_kept_as_it_was_written_and_no_time_is_no_limit() -> None:
+def test_original_job_name_is_preserved_and_zero_time_is_unlimited() -> None:
     request = body("-J", "fit of a/b", "--comment=rule x", "-t", "0")
     assert (request["name"], request["script"]["title"], request["script"]["comment"]) == (
         "fit-of-a-b",
@@ -140,12 +140,12 @@ def test_a_name_is_kept_as_it_was_written_and_no_time_is_no_limit() -> None:
     assert "time_limit_s" not in request
 
 
-def test_the_hosts_network_is_asked_for_where_jobs_may_have_it() -> None:
+def test_host_network_is_used_by_default_where_allowed() -> None:
     assert [body(f"--network={word}")["network"] for word in ("host", "bridge", "sn_all")] == ["host", "bridge", "auto"]
     assert body()["network"] == "auto"
 
 
-def test_a_node_takes_every_body_that_is_made() -> None:
+def test_node_accepts_generated_request_body() -> None:
     words = (
         "-J a/b -a 0-9%2 -d afterok:1001 -p long -A phys -x n[1-2] -w n7 -C ssd&ib -H -t 5 -o o -e e --open-mode=append"
     )
@@ -157,56 +157,56 @@ def test_a_node_takes_every_body_that_is_made() -> None:
     assert len(spec.constraints) == 4
 
 
-def test_who_runs_it_is_not_for_a_body_to_say() -> None:
+def test_request_body_cannot_set_user() -> None:
     whole = body() | {"user": {"name": "ben", "uid": 1002, "gid": 1002}}
     with pytest.raises(InvalidValue, match="user") as refused:
         read_submission(msgspec.json.encode(whole))
     assert refused.value.field == "user"
 
 
-def test_variables_of_another_job_are_not_passed_on() -> None:
-    own = {"A": "1", "B": "2", "SLURM_JOB_ID": "7", "FOFOCA_TOKEN": "secret", "_": "/bin/sbatch"}
-    assert environment("ALL", own) == {"A": "1", "B": "2"}
-    assert environment("ALL,C=3", own) == {"A": "1", "B": "2", "C": "3"}
-    assert environment("B,FOFOCA_TOKEN,X=", own) == {"B": "2", "X": ""}
-    assert environment("NONE", own) == environment("NIL", own) == {}
+def test_variables_of_enclosing_job_are_not_exported() -> None:
+    submitter_env = {"A": "1", "B": "2", "SLURM_JOB_ID": "7", "FOFOCA_TOKEN": "secret", "_": "/bin/sbatch"}
+    assert environment("ALL", submitter_env) == {"A": "1", "B": "2"}
+    assert environment("ALL,C=3", submitter_env) == {"A": "1", "B": "2", "C": "3"}
+    assert environment("B,FOFOCA_TOKEN,X=", submitter_env) == {"B": "2", "X": ""}
+    assert environment("NONE", submitter_env) == environment("NIL", submitter_env) == {}
 
 
-def test_a_dependency_on_elements_of_an_array_waits_for_all_of_it() -> None:
+def test_dependency_on_array_elements_waits_for_whole_array() -> None:
     element = str(element_number(1001, 4))
     assert body(f"-d afterany:{element}:1001_8")["queueing"]["after"] == [{"kind": "afterany", "job": 1001}]
     with pytest.raises(InvalidValue, match="whole job"):
         body("--dependency=afterok:1001_4")
 
 
-def test_what_would_change_the_result_is_refused_and_the_rest_passed_over() -> None:
+def test_options_that_affect_result_are_rejected_and_others_ignored() -> None:
     with pytest.raises(OptionError, match="--uid can't be honoured: jobs run as who submits them"):
-        refuse(SBATCH.parse(["--uid=0"]), SBATCH)
-    (told,) = refuse(script_components("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")[0], SBATCH)
-    assert told.startswith("--hint is passed over")
+        check_support(SBATCH.parse(["--uid=0"]), SBATCH)
+    (warning,) = check_support(script_components("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")[0], SBATCH)
+    assert warning.startswith("--hint is passed over")
 
 
 @pytest.mark.parametrize("words", ["-n x", "--mem=lots", "--time=soon", "--nice=a", "-x n[3-1]"])
-def test_a_wrong_value_is_named(words: str) -> None:
+def test_invalid_value_is_rejected(words: str) -> None:
     with pytest.raises(InvalidValue):
         body(*words.split())
 
 
-def test_jobs_have_all_commands() -> None:
+def test_all_commands_are_available_inside_jobs() -> None:
     assert set(PROGRAMS) == {"fofoca", *COMMANDS}
 
 
-def test_a_delay_after_another_jobs_start_is_in_minutes_as_there() -> None:
+def test_after_dependency_delay_is_in_minutes() -> None:
     after = [{"kind": "after", "job": 5001, "delay_s": 600.0}]
     assert body("-d after:5001+10")["queueing"]["after"] == after
     assert parse_dependencies("after:5001+600") == {"after": after}, "in seconds for `fofoca submit`"
 
 
-def test_tasks_that_one_node_has_no_room_for_go_to_as_many_as_they_need() -> None:
+def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
     nodes = [{"cpu_milli": cores * 1000, "memory_bytes": cores << 30, "extra": {"gpu": 4}} for cores in (4, 8)]
     nodes = [{"state": "alive", "allocatable": each} for each in nodes]
     nodes.append({"state": "failed", "allocatable": {"cpu_milli": 64_000}})
-    asked = (
+    option_sets = (
         {"ntasks": "20"},
         {"ntasks": "8", "cpus-per-task": "4"},
         {"gpus": "8"},
@@ -218,7 +218,7 @@ def test_tasks_that_one_node_has_no_room_for_go_to_as_many_as_they_need() -> Non
         {"ntasks": "3", "mem-per-cpu": "3G"},
         {"ntasks": "3", "mem": "9G"},
     )
-    assert [nodes_for(each, nodes) for each in asked] == [3, 4, 2, 0, 0, 3, 0, 0, 2, 0]
+    assert [nodes_for(each, nodes) for each in option_sets] == [3, 4, 2, 0, 0, 3, 0, 0, 2, 0]
 
 
 @pytest.mark.parametrize(
@@ -234,16 +234,16 @@ def test_tasks_that_one_node_has_no_room_for_go_to_as_many_as_they_need() -> Non
         ({"output": "/nowhere/x"}, "/tmp", "unless there is a folder /nowhere when it starts: --output wants"),
     ],
 )
-def test_output_that_nobody_would_see_is_told_of(options: dict[str, str], directory: str, told: str) -> None:
-    (doubt,) = doubts(options, directory)
-    assert re.search(told, doubt)
-    assert not list(doubts({"output": "slurm-%j.out"}, "/"))
+def test_unreachable_output_path_gets_warning(options: dict[str, str], directory: str, told: str) -> None:
+    (warning,) = submission_warnings(options, directory)
+    assert re.search(told, warning)
+    assert not list(submission_warnings({"output": "slurm-%j.out"}, "/"))
 
 
 @pytest.mark.parametrize(
     ("words", "fits"),
     [("", True), ("--mem=64M -t 5 -c 2 -o %A_%a.out", True), ("--mem=8M", False), ("--no-requeue", False)],
 )
-def test_ordinary_arrays_may_be_worked_off_in_ranges(words, fits):
+def test_ordinary_arrays_can_run_in_ranges(words, fits):
     spec = read_submission(msgspec.json.encode(body("--array=1-1000", *words.split())))
-    assert fits_ranges(spec) is fits
+    assert can_use_ranges(spec) is fits

@@ -12,12 +12,21 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step
-from node.slurm.host_files import with_hosts_of_files
-from node.slurm.option_parser import HELP, HelpAsked, Meaning, Option, OptionError, Table, Value, refuse
+from node.slurm.host_files import expand_host_files
+from node.slurm.option_parser import (
+    HELP,
+    HelpRequested,
+    Option,
+    OptionError,
+    OptionSupport,
+    OptionTable,
+    Value,
+    check_support,
+)
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import SALLOC, SBATCH, SRUN
-from node.slurm.step_gpus import StepGpus, each_sees, step_gpus
-from node.slurm.steps import OF_STEPS, Allocation, orders, passed_over, step_request
+from node.slurm.step_gpus import StepGpus, step_gpus, with_visible_gpus
+from node.slurm.steps import STEP_OPTIONS, SlurmAllocation, encode_launch_spec, ignored_option_warnings, step_request
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {
@@ -47,8 +56,8 @@ OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
 """What a command does with an option by itself stands there, by the option's name."""
 
 
-def used(table: Table) -> Iterator[Option]:
-    return (each for each in table.options.values() if each.meaning is Meaning.USED and each.name not in HELP)
+def used(table: OptionTable) -> Iterator[Option]:
+    return (each for each in table.options.values() if each.meaning is OptionSupport.USED and each.name not in HELP)
 
 
 def words(option: Option, example: str) -> tuple[list[str], list[str]]:
@@ -57,85 +66,83 @@ def words(option: Option, example: str) -> tuple[list[str], list[str]]:
     return [f"--{option.name}{'=' if value else ''}{value}"], beside
 
 
-def body(table: Table, arguments: Sequence[str]) -> dict[str, Any]:
-    own = Submission(text="#!/bin/sh\n", name="job.sh", directory="/home/ana", environment={"HOME": "/home/ana"})
-    return job_body(with_hosts_of_files(table.parse(arguments).values), own)
+def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
+    submission = Submission(text="#!/bin/sh\n", name="job.sh", directory="/home/ana", environment={"HOME": "/home/ana"})
+    return job_body(expand_host_files(table.parse(arguments).values), submission)
 
 
 def step_of(arguments: Sequence[str]) -> object:
     """What the nodes of a step are told."""
-    told = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5", "SLURM_GPUS_ON_NODE": "4"}
-    job, parsed = Allocation.read(told), SRUN.parse([*arguments, "true"])
+    job_env = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5", "SLURM_GPUS_ON_NODE": "4"}
+    job, parsed = SlurmAllocation.read(job_env), SRUN.parse([*arguments, "true"])
     request = step_request(parsed, job)
-    gpus = step_gpus(parsed.values, told, request.node_count, request.tasks)
-    seen = [each_sees(["true"], gpus, 0, tasks) for tasks in request.tasks_per_node]
+    gpus = step_gpus(parsed.values, job_env, request.node_count, request.tasks)
+    commands = [with_visible_gpus(["true"], gpus, 0, tasks) for tasks in request.tasks_per_node]
     return (
         request,
         gpus.wanted,
-        seen,
-        [orders(parsed, request, 0, place, {}, "/") for place in range(request.node_count)],
+        commands,
+        [encode_launch_spec(parsed, request, 0, index, {}, "/") for index in range(request.node_count)],
     )
 
 
 @pytest.mark.parametrize("command", TABLES)
-def test_every_option_that_counts_changes_the_job_or_the_step_or_is_the_commands_own(
-    command: str, tmp_path: Path
-) -> None:
+def test_every_used_option_changes_job_or_step_or_is_handled_by_command(command: str, tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text("n1\n")
     table, sources = TABLES[command], "".join(map(inspect.getsource, OF_PROGRAMS[command]))
     for option in used(table):
-        counts = False
+        has_effect = False
         if option.name in IN_JOBS:
             more, beside = words(option, IN_JOBS[option.name].replace("FILE", str(tmp_path / "hosts")))
-            counts |= body(table, [*beside, *more]) != body(table, beside)
+            has_effect |= body(table, [*beside, *more]) != body(table, beside)
         if command == "srun" and option.name in IN_STEPS:
             more, beside = words(option, IN_STEPS[option.name])
             assert step_of([*beside, *more]) != step_of(beside), f"srun --{option.name} changes nothing in a step"
-            counts = True
-        counts |= f'"{option.name}"' in sources or bool(option.same_as)
-        assert counts, f"{command} takes --{option.name} and does nothing with it"
+            has_effect = True
+        has_effect |= f'"{option.name}"' in sources or bool(option.same_as)
+        assert has_effect, f"{command} takes --{option.name} and does nothing with it"
 
 
-def test_an_option_that_means_nothing_is_named_and_one_that_would_change_the_result_is_refused() -> None:
+def test_ignored_option_is_reported_and_result_changing_option_is_rejected() -> None:
     for command, table in TABLES.items():
         for option in table.options.values():
             value = {Value.REQUIRED: "=1", Value.OPTIONAL: "", Value.NONE: ""}[option.value]
-            if option.meaning is Meaning.USED or option.same_as:
+            if option.meaning is OptionSupport.USED or option.same_as:
                 continue
             parsed = table.parse([f"--{option.name}{value}"])
-            if option.meaning is Meaning.REFUSED:
+            if option.meaning is OptionSupport.REFUSED:
                 with pytest.raises(OptionError, match=f"--{option.name} can't be honoured: ."):
-                    refuse(parsed, table)
+                    check_support(parsed, table)
             else:
-                assert refuse(parsed, table) == [f"--{option.name} is passed over: {option.why}"], command
+                assert check_support(parsed, table) == [f"--{option.name} is passed over: {option.why}"], command
 
 
-def test_a_step_says_which_options_are_for_a_job_of_its_own() -> None:
-    own = {each.name for each in used(SRUN)}
-    assert set(IN_STEPS) <= OF_STEPS <= own
+def test_step_reports_options_that_apply_only_to_new_job() -> None:
+    used_names = {each.name for each in used(SRUN)}
+    assert set(IN_STEPS) <= STEP_OPTIONS <= used_names
     parsed = SRUN.parse(["--begin=now", "--hint=nomultithread", "-n2", "--partition=x", "true"])
-    assert [line.split(":")[0] for line in passed_over(parsed, SRUN)] == [
+    assert [line.split(":")[0] for line in ignored_option_warnings(parsed, SRUN)] == [
         "--hint is passed over", "--begin is passed over", "--partition is passed over",
     ]  # fmt: skip
     with pytest.raises(OptionError, match="--image can't be honoured"):
-        passed_over(SRUN.parse(["--image=busybox", "true"]), SRUN)
+        ignored_option_warnings(SRUN.parse(["--image=busybox", "true"]), SRUN)
 
 
-def test_the_last_of_two_that_say_the_opposite_counts() -> None:
+def test_last_of_two_opposite_options_wins() -> None:
     assert body(SBATCH, ["--no-requeue"])["on_lost"] == "fail"
     assert "on_lost" not in body(SBATCH, ["--no-requeue", "--requeue"])
     assert SBATCH.parse(["--tasks-per-node=3", "--cluster=x"]).values == {"ntasks-per-node": "3", "clusters": "x"}
 
 
 @pytest.mark.parametrize("table", [*TABLES.values(), squeue.OPTIONS])
-def test_help_may_stand_anywhere_before_the_command(table: Table) -> None:
-    with pytest.raises(HelpAsked):
+def test_help_is_accepted_anywhere_before_command(table: OptionTable) -> None:
+    with pytest.raises(HelpRequested):
         table.parse(["--verbose", "--help"])
 
 
-def test_a_script_is_told_what_was_asked_for_in_slurms_words() -> None:
-    asked = ["--ntasks-per-node=4", "--gpus-per-task=a100:1", "--mem-per-cpu=2G", "--export=NIL"]
-    assert body(SBATCH, asked)["env"] == {
+def test_script_gets_requested_resources_as_slurm_variables() -> None:
+    options = ["--ntasks-per-node=4", "--gpus-per-task=a100:1", "--mem-per-cpu=2G", "--export=NIL"]
+    assert body(SBATCH, options)["env"] == {
         "SLURM_NTASKS_PER_NODE": "4", "SLURM_GPUS_PER_TASK": "a100:1", "SLURM_MEM_PER_CPU": "2048",
         "SLURM_NTASKS": "4", "SLURM_NPROCS": "4", "SLURM_SUBMIT_DIR": "/home/ana", "SLURM_GET_USER_ENV": "1",
     }  # fmt: skip
@@ -144,36 +151,36 @@ def test_a_script_is_told_what_was_asked_for_in_slurms_words() -> None:
 # --- GPUs of steps
 
 
-def seen(options: str, tasks: int = 1, mask: int = 0, **job: str) -> list[list[int]]:
+def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> list[list[int]]:
     """Which of its node's four GPUs each task has, by what its command would see."""
     import subprocess
 
     variables = {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4", **job}
     gpus = step_gpus(SRUN.parse(options.split()).values, variables, 1, tasks)
-    command = each_sees(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus, mask, tasks)
-    own = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
-    told = [
-        subprocess.run(command, env=own | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
+    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus, mask, tasks)
+    base_env = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+    results = [
+        subprocess.run(command, env=base_env | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
         for task in range(tasks)
     ]
-    return [[int(place) for place in each.stdout.strip().split(",") if place] for each in told]
+    return [[int(index) for index in each.stdout.strip().split(",") if index] for each in results]
 
 
-def test_tasks_see_the_gpus_that_their_step_has_for_them() -> None:
+def test_tasks_see_gpus_assigned_by_their_step() -> None:
     everything = [0, 1, 2, 3]
-    assert seen("", 2) == [everything] * 2
-    assert seen("--gpus-per-task=1", 3, mask=0b1110) == [[1], [2], [3]]
-    assert seen("", 4, SLURM_GPUS_PER_TASK="1") == [[0], [1], [2], [3]]
-    assert seen("--gpus=2", 2, mask=0b1100) == [[2, 3]] * 2
-    assert seen("--gpus=2", 1, SLURM_GPUS_PER_TASK="1") == [[0, 1]]
-    assert seen("--gres=none") == seen("--gpus=0") == [[]]
-    assert seen("--gpu-bind=single:2", 4) == [[0], [0], [1], [1]]
-    assert seen("--gpu-bind=map_gpu:3,0", 2) == [[3], [0]]
-    assert seen("--gpus-per-task=2 --gpu-bind=none", 2, mask=15) == [everything] * 2
+    assert visible_gpus("", 2) == [everything] * 2
+    assert visible_gpus("--gpus-per-task=1", 3, mask=0b1110) == [[1], [2], [3]]
+    assert visible_gpus("", 4, SLURM_GPUS_PER_TASK="1") == [[0], [1], [2], [3]]
+    assert visible_gpus("--gpus=2", 2, mask=0b1100) == [[2, 3]] * 2
+    assert visible_gpus("--gpus=2", 1, SLURM_GPUS_PER_TASK="1") == [[0, 1]]
+    assert visible_gpus("--gres=none") == visible_gpus("--gpus=0") == [[]]
+    assert visible_gpus("--gpu-bind=single:2", 4) == [[0], [0], [1], [1]]
+    assert visible_gpus("--gpu-bind=map_gpu:3,0", 2) == [[3], [0]]
+    assert visible_gpus("--gpus-per-task=2 --gpu-bind=none", 2, mask=15) == [everything] * 2
 
 
-def test_more_gpus_than_the_job_has_are_refused() -> None:
+def test_more_gpus_than_job_has_are_rejected() -> None:
     with pytest.raises(OptionError, match="Unable to create step for job 7: Invalid generic resource"):
         step_gpus({"gpus": "5"}, {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4"}, 1, 1)
     with pytest.raises(InvalidValue, match="gpu-bind"):
-        each_sees(["true"], StepGpus(None, 4, "sideways:3"), 0, 1)
+        with_visible_gpus(["true"], StepGpus(None, 4, "sideways:3"), 0, 1)

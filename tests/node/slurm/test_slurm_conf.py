@@ -30,7 +30,7 @@ PartitionName=old Nodes=n01 State=DRAIN
 """
 
 
-def test_nodes_and_partitions_are_taken_over() -> None:
+def test_nodes_and_partitions_are_imported() -> None:
     site = read_slurm_conf(CONF)
     assert site.name == "hopper"
     assert site.nodes == [
@@ -48,7 +48,7 @@ def test_nodes_and_partitions_are_taken_over() -> None:
     assert [settings["licence", name]["count"] for name in ("matlab", "ansys")] == [5, 1]
 
 
-def test_a_share_is_worth_as_much_waiting_as_in_slurm() -> None:
+def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
     """Twice the weight of an age that is full after 7 days."""
     ranking = next(each for each in read_slurm_conf(CONF).settings if each["kind"] == "ranking")
     assert ranking == {"kind": "ranking", "name": "default", "share_s": 14 * 86_400, "half_life_s": 14 * 86_400}
@@ -56,7 +56,7 @@ def test_a_share_is_worth_as_much_waiting_as_in_slurm() -> None:
     assert plain == [{"kind": "ranking", "name": "default", "share_s": 0}]
 
 
-def test_what_decides_and_is_not_taken_over_is_named() -> None:
+def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
         "node gpu[1-2]: weight=10 (the order of nodes)",
         "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
@@ -71,13 +71,13 @@ def test_what_decides_and_is_not_taken_over_is_named() -> None:
         ("NodeName=n1\nPartitionName=a MaxTime=soon", "maxtime: 'soon'"),
     ],
 )
-def test_a_mistake_is_named(text: str, message: str) -> None:
+def test_invalid_value_is_reported(text: str, message: str) -> None:
     with pytest.raises(InvalidValue) as error:
         read_slurm_conf(text)
     assert message in str(error.value).replace('"', "'")
 
 
-def test_included_files_count_and_nodes_that_are_alike_are_one_kind() -> None:
+def test_included_files_are_read_and_identical_nodes_are_grouped() -> None:
     files = {
         "nodes.conf": "NodeName=a CPUs=4 Features=ib\nInclude more.conf",
         "more.conf": "NodeName=b CPUs=4 Features=ib",
@@ -91,7 +91,7 @@ def test_included_files_count_and_nodes_that_are_alike_are_one_kind() -> None:
         read_slurm_conf("Include itself", lambda _path: "Include itself")
 
 
-def test_associations_have_shares_and_limits_and_the_rest_is_named() -> None:
+def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
     lines = [
         "Cluster|Account|User|Partition|Share|GrpTRES|MaxJobs",
         "hopper|root|||1||",

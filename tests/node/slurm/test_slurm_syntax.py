@@ -24,24 +24,24 @@ from scheduler.model.job_id import make_job_id
         ("0", 0), ("UNLIMITED", None), ("infinite", None),
     ],
 )  # fmt: skip
-def test_a_bare_number_is_minutes_and_days_come_before_a_dash(text, seconds):
+def test_bare_number_is_minutes_and_days_precede_dash(text, seconds):
     assert parse_time(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "1h", "1:2:3:4", "-5", "1-", "x", "1.5", "٣"])
-def test_what_is_no_time_is_named(text):
+def test_invalid_time_is_rejected(text):
     with pytest.raises(InvalidValue, match="time"):
         parse_time(text)
 
 
-def test_times_are_written_as_squeue_and_sacct_do():
+def test_times_are_formatted_like_squeue_and_sacct():
     assert [format_time(each) for each in (3, 303, 3600, 183_845, None)] == [
         "0:03", "5:03", "1:00:00", "2-03:04:05", "UNLIMITED",
     ]  # fmt: skip
     assert [format_elapsed(each) for each in (3.9, 183_845)] == ["00:00:03", "2-03:04:05"]
 
 
-def test_memory_counts_in_megabytes():
+def test_memory_defaults_to_megabytes():
     assert [parse_memory(each) for each in ("100", "100M", "2G", "64k", "1T", "2GB", "0")] == [
         100 << 20, 100 << 20, 2 << 30, 64 << 10, 1 << 40, 2 << 30, 0,
     ]  # fmt: skip
@@ -49,7 +49,7 @@ def test_memory_counts_in_megabytes():
         parse_memory("lots")
 
 
-def test_host_lists_expand_and_shrink():
+def test_host_lists_expand_and_compress():
     assert expand_hosts("n[1-3,7],login") == ["n1", "n2", "n3", "n7", "login"]
     assert expand_hosts("r[1-2]n[08-10]") == [f"r{rack}n{node}" for rack in (1, 2) for node in ("08", "09", "10")]
     assert compress_hosts(["n3", "n1", "n2", "n7", "login"]) == "login,n[1-3,7]"
@@ -59,31 +59,29 @@ def test_host_lists_expand_and_shrink():
 
 
 @pytest.mark.parametrize("text", ["n[1-3", "n[]", "n[3-1]", "n[1-999999999]", "n1]", "a b", "n[1-x]"])
-def test_what_is_no_host_list_is_named(text):
+def test_invalid_host_list_is_rejected(text):
     with pytest.raises(InvalidValue, match="nodelist"):
         expand_hosts(text)
 
 
-def test_any_host_list_means_the_same_after_shrinking():
-    draw = random.Random(7)
+def test_host_list_compression_round_trips():
+    rng = random.Random(7)
     for _ in range(300):
-        hosts = {
-            f"{draw.choice('ab')}{draw.choice(('', '0'))}{draw.randrange(1, 30)}" for _ in range(draw.randrange(20))
-        }
+        hosts = {f"{rng.choice('ab')}{rng.choice(('', '0'))}{rng.randrange(1, 30)}" for _ in range(rng.randrange(20))}
         assert set(expand_hosts(compress_hosts(hosts))) == hosts
 
 
-def test_tasks_of_arrays_are_named_in_slurms_ways_and_ours():
+def test_array_tasks_are_parsed_in_slurm_and_fofoca_syntax():
     assert parse_job("7") == (7, ())
     assert parse_job("7_3") == parse_job("7.3") == (7, ((3, 3),))
     assert parse_job("7_[0-3,5,9-10%2]") == (7, ((0, 3), (5, 5), (9, 10)))
     assert format_ranges(((1, 3), (5, 5))) == "1-3,5"
-    for wrong in ("", "x", "7_", "7_[3", "7_[5-1]", "-7"):
+    for invalid in ("", "x", "7_", "7_[3", "7_[5-1]", "-7"):
         with pytest.raises(InvalidValue):
-            parse_job(wrong)
+            parse_job(invalid)
 
 
-def test_elements_of_arrays_have_numbers_of_their_own():
+def test_array_elements_have_unique_numbers():
     numbers = {element_number(job, index) for job in (3001, 4001) for index in (0, 1, 9_999_999)}
     assert len(numbers) == 6
     assert parse_job(str(element_number(3001, 42))) == (3001, ((42, 42),))
@@ -95,7 +93,7 @@ def test_elements_of_arrays_have_numbers_of_their_own():
         assert element_number(10**11 - 1, 10**7 - 1) < element_number(job, 10**7 - 1) < 2**63
 
 
-def test_options_are_read_as_getopt_reads_them():
+def test_options_are_parsed_like_getopt():
     parsed = SBATCH.parse(
         ["-n4", "-N", "2", "--mem=1G", "--time", "5", "-HQ", "--exclusive", "--part=x", "a.sh", "-n", "9"]
     )
@@ -117,12 +115,12 @@ def test_options_are_read_as_getopt_reads_them():
         (["-@"], "invalid option -- '@'"),
     ],
 )
-def test_what_is_no_option_is_named(words, said):
+def test_invalid_option_is_reported(words, said):
     with pytest.raises(OptionError, match=said):
         SBATCH.parse(words)
 
 
-def test_directives_end_at_the_first_command():
+def test_directives_stop_at_first_command():
     script = (
         "#!/bin/bash -l\n\n#SBATCH --job-name='two words'\n#SBATCH -n 4   # four\n# no directive\n##SBATCH -N 9\n"
         "#SBATCHX -N 8\n#SBATCH\t--time=5\necho\n#SBATCH -N 7\n"
@@ -134,28 +132,28 @@ def test_directives_end_at_the_first_command():
         script_components("#!/bin/sh\n#SBATCH --comment='open\n")
 
 
-def test_a_word_among_the_directives_that_is_no_option_is_named():
+def test_non_option_word_in_directives_is_reported():
     (only,) = script_components("#!/bin/sh\n#SBATCH -n 4\n")
     assert only.values == {"ntasks": "4"}
     with pytest.raises(OptionError, match="Invalid directive found in batch script: more"):
         script_components("#!/bin/sh\n#SBATCH -n 4 more\n#SBATCH -n 2\n")
 
 
-def test_hetjob_stands_between_components():
+def test_hetjob_directive_separates_components():
     components = script_components("#!/bin/sh\n#SBATCH -n 4 -J hetjob\n#SBATCH hetjob\n#SBATCH -N 2\n")
     assert [each.values for each in components] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
 
 
-def test_scripts_that_cannot_run_are_refused_as_sbatch_does():
-    wrong = {
+def test_unrunnable_scripts_are_rejected_like_sbatch():
+    invalid = {
         b"": "empty",
         b"echo\n": "#!",
         b"#!/bin/sh\r\n": "DOS",
         b"#!/bin/sh\recho\r": "Mac",
         b"#!/bin/sh\n\0": "NUL",
     }
-    for content, said in wrong.items():
-        with pytest.raises(OptionError, match=said):
+    for content, expected_error in invalid.items():
+        with pytest.raises(OptionError, match=expected_error):
             check_script(content)
 
 
@@ -167,17 +165,17 @@ def test_scripts_that_cannot_run_are_refused_as_sbatch_does():
         ("cp1252", "line 2: 'Größe' is not UTF-8"),
     ],
 )
-def test_scripts_that_an_editor_saved_in_another_encoding_are_known_and_told(encoding, said):
+def test_scripts_in_other_encodings_are_recognized_and_reported(encoding, said):
     content = "#!/bin/sh\n# Größe\n".encode(encoding)
     assert is_script(content)
     with pytest.raises(OptionError, match=said):
         check_script(content)
 
 
-def test_variables_set_options():
+def test_environment_variables_set_options():
     environment = {"SBATCH_PARTITION": "long", "SBATCH_TIMELIMIT": "9", "SBATCH_NOTHING": "", "PARTITION": "x"}
     assert from_environment("SBATCH", SBATCH, environment) == {"partition": "long", "time": "9"}
 
 
-def test_a_directive_may_follow_without_a_blank() -> None:
+def test_directive_needs_no_space_after_sbatch() -> None:
     assert script_components("#!/bin/sh\n#SBATCH--mem=64G\n#SBATCH-n2\n")[0].values == {"mem": "64G", "ntasks": "2"}

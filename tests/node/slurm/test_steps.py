@@ -15,14 +15,14 @@ import pytest
 from node.base.errors import InvalidValue, NodeError
 from node.base.notation.host_lists import expand_hosts
 from node.containers.runtime import steps
-from node.slurm.commands.mpi import OF_LAUNCHER
-from node.slurm.commands.output_files import emptied
+from node.slurm.commands.mpi import LAUNCHER_VARIABLE
+from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.option_parser import OptionError
-from node.slurm.programs import beside, command
+from node.slurm.programs import command, with_prolog_and_epilog
 from node.slurm.sbatch_options import SRUN
-from node.slurm.steps import Allocation, orders, step_request, step_variables
+from node.slurm.steps import SlurmAllocation, encode_launch_spec, step_request, step_variables
 
-ALLOCATION = Allocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})
+ALLOCATION = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})
 
 
 @pytest.mark.parametrize(
@@ -37,40 +37,40 @@ ALLOCATION = Allocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]
         ("-n9 -N2", [[0, 1, 2, 3, 4], [5, 6, 7, 8]]),
     ],
 )
-def test_tasks_are_dealt_to_nodes(options: str, ranks: list[list[int]]) -> None:
+def test_tasks_are_distributed_over_nodes(options: str, ranks: list[list[int]]) -> None:
     assert step_request(SRUN.parse(options.split()), ALLOCATION).ranks == ranks
 
 
-def test_a_step_that_names_cores_alone_has_as_many_tasks_as_have_room() -> None:
-    told = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-2]", "SLURM_JOB_CPUS_PER_NODE": "128(x2)"}
-    assert step_request(SRUN.parse(["-c14"]), Allocation.read(told)).tasks_per_node == [9, 9]
-    assert step_request(SRUN.parse(["-c14"]), Allocation.read({**told, "SLURM_NTASKS": "2"})).tasks == 2
+def test_step_with_only_cpus_per_task_runs_as_many_tasks_as_fit() -> None:
+    job_env = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-2]", "SLURM_JOB_CPUS_PER_NODE": "128(x2)"}
+    assert step_request(SRUN.parse(["-c14"]), SlurmAllocation.read(job_env)).tasks_per_node == [9, 9]
+    assert step_request(SRUN.parse(["-c14"]), SlurmAllocation.read({**job_env, "SLURM_NTASKS": "2"})).tasks == 2
 
 
-def test_a_time_that_means_nothing_is_refused_before_there_is_a_step() -> None:
+def test_invalid_time_is_rejected_before_step_is_created() -> None:
     with pytest.raises(InvalidValue, match="race-collective"):
         step_request(SRUN.parse(["-trace-collective"]), ALLOCATION)
 
 
-def test_named_nodes_are_of_the_job_and_others_are_refused() -> None:
+def test_named_nodes_must_belong_to_job() -> None:
     assert step_request(SRUN.parse(["-w", "n[2-3]"]), ALLOCATION).nodes == (1, 2)
     assert step_request(SRUN.parse(["-n2", "-x", "n2"]), ALLOCATION).nodes == (0, 2)
-    for wrong in (["-w", "n4"], ["-N4"]):
+    for invalid in (["-w", "n4"], ["-N4"]):
         with pytest.raises(OptionError, match="Unable to create step for job 7"):
-            step_request(SRUN.parse(wrong), ALLOCATION)
+            step_request(SRUN.parse(invalid), ALLOCATION)
 
 
-def test_within_a_step_that_launches_others_only_its_nodes_are_to_be_had() -> None:
-    told = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[2-3]", "FOFOCA_NODES": "n1,n2,n3"}
-    launched = Allocation.read(told)
+def test_nested_step_can_use_only_nodes_of_launching_step() -> None:
+    job_env = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[2-3]", "FOFOCA_NODES": "n1,n2,n3"}
+    launched = SlurmAllocation.read(job_env)
     assert step_request(SRUN.parse(["-N2"]), launched).nodes == (1, 2)
     assert step_request(SRUN.parse(["-w", "n3"]), launched).nodes == (2,)
-    for wrong in (["-w", "n1"], ["-N3"]):
+    for invalid in (["-w", "n1"], ["-N3"]):
         with pytest.raises(OptionError, match="Unable to create step for job 7"):
-            step_request(SRUN.parse(wrong), launched)
+            step_request(SRUN.parse(invalid), launched)
 
 
-def test_each_task_may_run_its_own_program(tmp_path: Path) -> None:
+def test_multi_prog_runs_separate_program_per_task(tmp_path: Path) -> None:
     text = """
         # two of one kind, \\
           and what is left
@@ -79,18 +79,18 @@ def test_each_task_may_run_its_own_program(tmp_path: Path) -> None:
     """.replace("\\\\\n", "\\\n")
     words = command(text, ["more"])
 
-    def said(rank: int) -> str:
+    def output_of(rank: int) -> str:
         return subprocess.run(words, env={"SLURM_PROCID": str(rank)}, capture_output=True, text=True, check=True).stdout
 
-    assert [said(rank) for rank in range(4)] == [
+    assert [output_of(rank) for rank in range(4)] == [
         "other 0 more\n",
         "a  b 1-0 $HOME more\n",
         "other 2 more\n",
         "a  b 3-1 $HOME more\n",
     ]
-    for wrong in ("", "0", "x echo", "0 echo 'a"):
+    for invalid in ("", "0", "x echo", "0 echo 'a"):
         with pytest.raises((OptionError, InvalidValue)):
-            command(wrong)
+            command(invalid)
 
 
 # --- the program
@@ -99,18 +99,18 @@ def test_each_task_may_run_its_own_program(tmp_path: Path) -> None:
 class Job:
     """What `srun` finds around itself inside of a job, as far as it looks."""
 
-    def __init__(self, program: Path, folder: Path, cores: int = 2) -> None:
-        self.program, self.folder = program, folder
+    def __init__(self, program: Path, directory: Path, cores: int = 2) -> None:
+        self.program, self.directory = program, directory
         self.list = Path(STEPS)
         self.list.write_bytes(b"")
-        own = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "1", "SLURMD_NODENAME": "n1", "USER": "ana"}
-        self.environment = {"PATH": os.environ["PATH"], "SLURM_JOB_CPUS_PER_NODE": str(cores), **own}
+        job_env = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "1", "SLURMD_NODENAME": "n1", "USER": "ana"}
+        self.environment = {"PATH": os.environ["PATH"], "SLURM_JOB_CPUS_PER_NODE": str(cores), **job_env}
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         pipe = subprocess.PIPE
         return subprocess.Popen(
             [self.program, *words],
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment,
             text=True,
             stdin=pipe,
@@ -148,7 +148,7 @@ def job(program: Path, tmp_path: Path) -> Job:
     Path(STEPS).unlink()
 
 
-def test_each_task_knows_its_rank_and_the_highest_code_is_the_steps(job: Job) -> None:
+def test_each_task_gets_its_rank_and_step_exits_with_highest_code(job: Job) -> None:
     code, out, err = job("-n3", "sh", "-c", "echo $SLURM_PROCID/$SLURM_NTASKS $SLURM_STEP_ID; exit $SLURM_PROCID")
     assert (code, out) == (2, ["0/3 0", "1/3 0", "2/3 0"])
     assert sorted(err.splitlines()) == [f"srun: error: n1: task {r}: Exited with exit code {r}" for r in (1, 2)]
@@ -156,45 +156,45 @@ def test_each_task_knows_its_rank_and_the_highest_code_is_the_steps(job: Job) ->
     assert job("nothing-like-this")[0] == 2
 
 
-def test_tasks_that_fail_alike_are_told_of_in_one_line_while_others_run_on(job: Job) -> None:
+def test_identical_task_failures_are_reported_in_one_line_while_others_run(job: Job) -> None:
     wait = "until [ -e go ]; do sleep 0.01; done"
     step = job.start("-n4", "sh", "-c", f"[ $SLURM_PROCID = 2 ] && {wait} && exit 3; exit 3")
     assert step.stderr is not None
-    told: list[int] = []
-    while len(told) < 3:
+    reported: list[int] = []
+    while len(reported) < 3:
         ranks = re.fullmatch(r"srun: error: n1: tasks? (\S+): Exited with exit code 3\n", step.stderr.readline())
-        told += map(int, expand_hosts(f"[{ranks[1]}]"))
-    (job.folder / "go").touch()
-    assert (sorted(told), step.communicate(timeout=10)[1]) == (
+        reported += map(int, expand_hosts(f"[{ranks[1]}]"))
+    (job.directory / "go").touch()
+    assert (sorted(reported), step.communicate(timeout=10)[1]) == (
         [0, 1, 3],
         "srun: error: n1: task 2: Exited with exit code 3\n",
     )
     assert len(job("-n16", "nothing-like-this")[2].split("Exited")) < 16
 
 
-def test_the_daemons_of_an_mpi_launcher_are_no_step_of_their_own(job: Job) -> None:
+def test_mpi_launcher_daemons_do_not_count_as_step(job: Job) -> None:
     step = f"{job.program} printenv SLURM_STEP_ID"
-    told = f"{step}; {job.program} --rank -- {step} {OF_LAUNCHER}"
-    assert job("env", f"{OF_LAUNCHER}=1", "sh", "-c", told)[1] == ["0", "1"]
+    script = f"{step}; {job.program} --rank -- {step} {LAUNCHER_VARIABLE}"
+    assert job("env", f"{LAUNCHER_VARIABLE}=1", "sh", "-c", script)[1] == ["0", "1"]
 
 
-def test_output_is_labelled_or_goes_to_files_by_their_patterns(job: Job) -> None:
+def test_output_is_labelled_or_written_to_file_patterns(job: Job) -> None:
     assert job("-l", "-n2", "echo", "x")[1] == ["0: x", "1: x"]
     job("-n2", "-o", "%x-%j-%s-%2t.%%", "sh", "-c", "echo $SLURM_PROCID; echo e >&2")
-    assert {path.name: path.read_text() for path in job.folder.iterdir()} == {
+    assert {path.name: path.read_text() for path in job.directory.iterdir()} == {
         "-7-1-00.%": "0\ne\n",
         "-7-1-01.%": "1\ne\n",
     }
     assert job("-n2", "-o", "none", "-e", "all", "sh", "-c", "echo o; echo e >&2")[1:] == ([], "e\ne\n")
 
 
-def test_input_reaches_all_tasks_or_the_one_that_is_named(job: Job) -> None:
+def test_stdin_reaches_all_tasks_or_named_task(job: Job) -> None:
     assert job("-n2", "cat", text="a\n")[1] == ["a", "a"]
     assert job("-n2", "-l", "-i", "1", "cat", text="a\n")[1] == ["1: a"]
     assert job("sh", "-s", text="echo from $SLURM_JOB_ID\n")[1] == ["from 7"]
 
 
-def test_signals_are_passed_on(job: Job) -> None:
+def test_signals_are_forwarded(job: Job) -> None:
     step = job.start("-n2", "sh", "-c", "trap 'echo told; exit 5' USR1; echo ready; while :; do sleep 0.02; done")
     assert step.stdout is not None
     assert [step.stdout.readline() for _ in "ab"] == ["ready\n", "ready\n"]
@@ -202,13 +202,13 @@ def test_signals_are_passed_on(job: Job) -> None:
     assert (step.communicate(timeout=10)[0], step.returncode) == ("told\ntold\n", 5)
 
 
-def test_one_that_fails_may_end_the_others(job: Job) -> None:
-    began = time.monotonic()
+def test_kill_on_bad_exit_stops_other_tasks(job: Job) -> None:
+    started_s = time.monotonic()
     assert job("-K", "-n2", "sh", "-c", "[ $SLURM_PROCID = 0 ] && exit 1; exec sleep 20")[0] == 143
-    assert time.monotonic() - began < 10
+    assert time.monotonic() - started_s < 10
 
 
-def test_steps_take_cores_in_turns_and_a_dead_one_gives_them_back(job: Job) -> None:
+def test_steps_wait_for_cores_and_killed_step_releases_them(job: Job) -> None:
     first = job.start("-n2", "sleep", "30")
     eventually(lambda: len(steps.read(job.list)) == 1)
     second = job.start("echo", "now")
@@ -224,7 +224,7 @@ def test_steps_take_cores_in_turns_and_a_dead_one_gives_them_back(job: Job) -> N
     ]
 
 
-def test_a_step_may_have_gpus_that_no_other_has(job: Job) -> None:
+def test_steps_get_exclusive_gpus(job: Job) -> None:
     job.environment["SLURM_GPUS_ON_NODE"] = "3"
 
     def claim(overlaps: int, count: int) -> subprocess.Popen[str]:
@@ -246,22 +246,24 @@ def test_a_step_may_have_gpus_that_no_other_has(job: Job) -> None:
     second.communicate("0\n", timeout=10)
 
 
-def test_a_step_has_as_many_cores_for_a_task_as_its_job_unless_it_says_otherwise(job: Job) -> None:
+def test_step_inherits_cpus_per_task_from_job_unless_overridden(job: Job) -> None:
     job.environment["SLURM_CPUS_PER_TASK"] = "2"
     assert job("sh", "-c", "echo $SLURM_CPUS_PER_TASK")[1] == ["2"]
     assert job("-c1", "sh", "-c", "echo $SLURM_CPUS_PER_TASK")[1] == ["1"]
 
 
-def test_programs_beside_a_task_set_its_variables_and_see_its_end(tmp_path: Path) -> None:
+def test_task_prolog_sets_variables_and_epilog_runs_after_exit(tmp_path: Path) -> None:
     for name, text in (("a b", "echo export X=1 2; echo unset HOME; echo print told"), ("after", "echo after $X")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    words = beside(["sh", "-c", "echo $X$HOME; kill -TERM $$"], str(tmp_path / "a b"), str(tmp_path / "after"))
+    words = with_prolog_and_epilog(
+        ["sh", "-c", "echo $X$HOME; kill -TERM $$"], str(tmp_path / "a b"), str(tmp_path / "after")
+    )
     ran = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout.splitlines()) == (143, ["told", "1 2", "after 1 2"])
 
 
-def test_a_part_gets_its_orders_and_then_its_input(job: Job) -> None:
+def test_step_part_reads_its_instructions_and_then_stdin(job: Job) -> None:
     parsed = SRUN.parse(
         ["-l", "-n4", "-N2", "sh", "-c", "echo $SLURM_PROCID $SLURM_NODEID $A $PWD $SLURMD_NODENAME; cat"]
     )
@@ -271,48 +273,57 @@ def test_a_part_gets_its_orders_and_then_its_input(job: Job) -> None:
         "SLURMD_NODENAME": "n9",
         **step_variables(parsed, request, 3, ["n1", "n2"], "job"),
     }
-    told = orders(parsed, request, 3, 1, environment, "/").decode()
-    assert job("--part", text=f"{told}text\n")[1] == ["2: 2 1 ö b / n1", "2: text", "3: 3 1 ö b / n1", "3: text"]
+    instructions = encode_launch_spec(parsed, request, 3, 1, environment, "/").decode()
+    assert job("--part", text=f"{instructions}text\n")[1] == [
+        "2: 2 1 ö b / n1",
+        "2: text",
+        "3: 3 1 ö b / n1",
+        "3: text",
+    ]
 
 
-def test_files_that_several_nodes_write_are_emptied_once(tmp_path: Path) -> None:
+def test_output_files_shared_by_nodes_are_truncated_once(tmp_path: Path) -> None:
     for name in ("all-7", "0-n1", "1-n1", "2-n2", "3-n2"):
         (tmp_path / name).write_text("old")
     parsed = SRUN.parse(["-n4", "-N2", "-o", "all-%j", "-e", "%t-%N", "true"])
-    emptied(parsed, step_request(parsed, ALLOCATION), 0, ["n1", "n2"], {"SLURM_JOB_ID": "7"}, str(tmp_path))
+    truncate_output_files(
+        parsed, step_request(parsed, ALLOCATION), 0, ["n1", "n2"], {"SLURM_JOB_ID": "7"}, str(tmp_path)
+    )
     assert {path.read_text() for path in tmp_path.iterdir()} == {""}
     assert len(list(tmp_path.iterdir())) == 5
     assert parsed.get("open-mode") == "append"
     with pytest.raises(NodeError, match="Could not open"):
-        emptied(SRUN.parse(["-o", "no/x"]), step_request(parsed, ALLOCATION), 0, ["n1", "n2"], {}, str(tmp_path))
+        truncate_output_files(
+            SRUN.parse(["-o", "no/x"]), step_request(parsed, ALLOCATION), 0, ["n1", "n2"], {}, str(tmp_path)
+        )
 
 
-def test_an_allocation_ends_with_its_keeper(job: Job) -> None:
+def test_allocation_ends_when_its_controlling_process_exits(job: Job) -> None:
     for words, code in (("3\n", 3), ("", 1)):
         job.list.write_bytes(b"")
-        holder, keeper = job.start("--hold"), job.start("--keep")
+        holder, controller = job.start("--hold"), job.start("--keep")
         time.sleep(0.2)
         assert holder.poll() is None
-        keeper.communicate(words, timeout=10)
+        controller.communicate(words, timeout=10)
         assert holder.wait(10) == code
 
 
-def test_a_list_that_its_user_has_spoilt_is_read_within_bounds(tmp_path: Path) -> None:
+def test_corrupted_step_list_is_read_within_bounds(tmp_path: Path) -> None:
     for content in (b"", b"x", b"\xff" * 5000, os.urandom(steps.BYTES_MAX + 99)):
         (tmp_path / "steps").write_bytes(content)
-        assert len(steps.read(tmp_path / "steps")) <= steps.KEPT
+        assert len(steps.read(tmp_path / "steps")) <= steps.STEPS_MAX
     (tmp_path / "link").symlink_to("/etc/passwd")
     assert steps.read(tmp_path / "link") == steps.read(tmp_path / "nothing") == ()
 
 
-def eventually(true: Callable[[], bool]) -> None:
+def eventually(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 10
-    while not true():
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
-def test_without_tasks_of_its_own_a_job_has_a_step_run_once_on_each_node() -> None:
-    plain = Allocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"})
-    asked = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-n5")]
-    assert [(each.tasks, each.node_count) for each in asked] == [(3, 3), (1, 1), (2, 2), (5, 3)]
+def test_step_runs_once_per_node_when_job_sets_no_task_count() -> None:
+    plain = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"})
+    requests = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-n5")]
+    assert [(each.tasks, each.node_count) for each in requests] == [(3, 3), (1, 1), (2, 2), (5, 3)]

@@ -18,7 +18,7 @@ from node.slurm.sbatch_options import SBATCH
 from scheduler.model.job import JobSpec
 from scheduler.model.task import Allocation, AllocationId
 
-HEARD = json.loads(Path(__file__).with_name("variables_22_05.json").read_text())["jobs"]
+REFERENCE = json.loads(Path(__file__).with_name("variables_22_05.json").read_text())["jobs"]
 OF_DEVICES = {"GPUS_ON_NODE"}
 """Of whole nodes it is told by who hands them out (node/containers/allocations/resources/device_grants.py)."""
 OF_LOGIN = {"EXPORT_ENV"}
@@ -34,12 +34,12 @@ def submitted(options: str) -> JobSpec:
     return spec
 
 
-def test_whole_nodes_come_with_their_gpus_and_all_memory_does_not() -> None:
-    asked = ("--exclusive", "--exclusive --mem=0 --gres=gpu:1", "--mem=0", "--gres=gpu:1")
-    assert [has_all_gpus(submitted(options)) for options in asked] == [True, True, False, False]
+def test_exclusive_requests_all_gpus_and_mem_0_does_not() -> None:
+    option_sets = ("--exclusive", "--exclusive --mem=0 --gres=gpu:1", "--mem=0", "--gres=gpu:1")
+    assert [has_all_gpus(submitted(options)) for options in option_sets] == [True, True, False, False]
 
 
-def told(options: str, nodes: list[str], index: int) -> dict[str, str]:
+def variables_for(options: str, nodes: list[str], index: int) -> dict[str, str]:
     spec = submitted(options)
     gang = tuple(nodes) if len(nodes) > 1 else ()
     allocation = Allocation(AllocationId(1001, index, 1), "n1", "ana", spec, gang)
@@ -48,42 +48,44 @@ def told(options: str, nodes: list[str], index: int) -> dict[str, str]:
     }
 
 
-@pytest.mark.parametrize("options", HEARD)
-def test_the_variables_are_those_of_slurm(options: str) -> None:
-    heard = {**HEARD[options]}
-    if heard.get("MEM_PER_CPU") == "100":
-        heard["MEM_PER_CPU"] = "512"  # the cluster's own default
-    variables = told(options, expand_hosts(heard["JOB_NODELIST"]), int(heard.get("ARRAY_TASK_ID", 0)))
-    own = {name.removeprefix("SLURM_"): value for name, value in variables.items() if name.startswith("SLURM_")}
+@pytest.mark.parametrize("options", REFERENCE)
+def test_variables_match_slurm(options: str) -> None:
+    expected = {**REFERENCE[options]}
+    if expected.get("MEM_PER_CPU") == "100":
+        expected["MEM_PER_CPU"] = "512"  # the cluster's own default
+    variables = variables_for(options, expand_hosts(expected["JOB_NODELIST"]), int(expected.get("ARRAY_TASK_ID", 0)))
+    actual = {name.removeprefix("SLURM_"): value for name, value in variables.items() if name.startswith("SLURM_")}
     shares = {"JOB_CPUS_PER_NODE", "TASKS_PER_NODE", "CPUS_ON_NODE"} if options in SHARES else set()
     later = OF_DEVICES if "--exclusive" in options else set()
-    names = {*heard, *(name for name in own if name in KNOWN)} - later - OF_LOGIN - shares
-    assert {name: own.get(name) for name in sorted(names)} == {name: heard.get(name) for name in sorted(names)}
+    names = {*expected, *(name for name in actual if name in KNOWN)} - later - OF_LOGIN - shares
+    assert {name: actual.get(name) for name in sorted(names)} == {name: expected.get(name) for name in sorted(names)}
 
 
-KNOWN = {name for each in HEARD.values() for name in each}
+KNOWN = {name for each in REFERENCE.values() for name in each}
 """What is set for none of these jobs is not compared."""
 
 
-def test_where_it_was_submitted_is_told_and_where_it_runs_may_be_below() -> None:
+def test_submit_dir_is_set_and_chdir_is_relative_to_it() -> None:
     submission = Submission(text="#!/bin/sh\n", name="job", directory="/home/ana")
     body = job_body(SBATCH.parse(["--chdir=../data"]).values, submission)
     assert (body["env"]["SLURM_SUBMIT_DIR"], body["script"]["directory"]) == ("/home/ana", "/home/data")
 
 
-def test_a_script_without_its_submitters_variables_has_those_of_a_login_below_what_was_chosen() -> None:
-    own, login = {"PATH": "/mine", "GIVEN": "1"}, {"PATH": "/login", "MODULEPATH": "/sw"}
-    submission = Submission(text="#!/bin/sh\n", name="job", directory="/", environment=own, login=lambda: login)
+def test_script_without_submitters_variables_gets_login_environment_as_base() -> None:
+    submitter_env, login = {"PATH": "/mine", "GIVEN": "1"}, {"PATH": "/login", "MODULEPATH": "/sw"}
+    submission = Submission(
+        text="#!/bin/sh\n", name="job", directory="/", environment=submitter_env, login=lambda: login
+    )
 
     def env(*options: str) -> dict[str, str]:
         variables = job_body(SBATCH.parse(options).values, submission)["env"]
         return {name: value for name, value in variables.items() if not name.startswith("SLURM_")}
 
-    assert env() == own
+    assert env() == submitter_env
     assert env("--export=NONE") == login
     assert env("--export=GIVEN,A=2") == {**login, "GIVEN": "1", "A": "2"}
-    assert env("--get-user-env") == {**login, **own}
+    assert env("--get-user-env") == {**login, **submitter_env}
 
 
-def test_who_asks_for_no_nodes_has_one() -> None:
-    assert told("-N0", ["n1"], 0) == told("-N1", ["n1"], 0)
+def test_zero_nodes_means_one_node() -> None:
+    assert variables_for("-N0", ["n1"], 0) == variables_for("-N1", ["n1"], 0)

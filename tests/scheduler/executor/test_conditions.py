@@ -15,11 +15,11 @@ from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
-UNWELL = Condition(health=HealthState.UNHEALTHY, why="connection refused")
+UNHEALTHY = Condition(health=HealthState.UNHEALTHY, why="connection refused")
 CHECK = Health(command=("true",))
 
 
-class Conditions(Cluster):
+class HealthCheckCluster(Cluster):
     """Nodes that can check, and their word on a task."""
 
     def __init__(self, **config: object) -> None:
@@ -32,39 +32,39 @@ class Conditions(Cluster):
     def task(self, job: int) -> TaskView:
         return self.agent(f"n{job % 1000}").job(job).tasks[0]
 
-    def tell(self, job: int, condition: Condition) -> None:
+    def report_condition(self, job: int, condition: Condition) -> None:
         task = self.task(job)
         id_ = AllocationId(job, 0, task.attempt)
         self.world.hosts[task.node].post(ContainerCondition(id_, condition))
         self.run(1.0)
 
 
-def asked(kind: JobKind, **life: object) -> JobSpec:
+def checked_spec(kind: JobKind, **life: object) -> JobSpec:
     return msgspec.structs.replace(SPEC, kind=kind, life=Life(**{"health": CHECK, **life}))
 
 
-def test_a_condition_reaches_the_home_and_is_gone_with_its_attempt() -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE))
+def test_condition_reaches_home_and_resets_with_next_attempt() -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(1.0)
-    cluster.tell(job, Condition(health=HealthState.HEALTHY, frozen=True))
+    cluster.report_condition(job, Condition(health=HealthState.HEALTHY, frozen=True))
     assert cluster.task(job).condition == Condition(health=HealthState.HEALTHY, frozen=True)
     (line,) = [each for each in cluster.agent("n2").jobs() if each.id == job]
     assert (line.frozen, line.unhealthy, line.counts[State.RUNNING]) == (1, 0, 1)
-    cluster.tell(job, UNWELL)
+    cluster.report_condition(job, UNHEALTHY)
     cluster.run(60.0)
     assert cluster.task(job).attempt == 2
     assert cluster.task(job).condition == Condition()
 
 
-def test_a_home_that_restarted_hears_it_again() -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE))
+def test_condition_is_resent_to_restarted_home() -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(1.0)
     while cluster.task(job).node == "n2":
-        job = cluster.submit("n2", asked(JobKind.SERVICE))
+        job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
         cluster.run(1.0)
-    cluster.tell(job, Condition(health=HealthState.HEALTHY))
+    cluster.report_condition(job, Condition(health=HealthState.HEALTHY))
     cluster.world.hosts["n2"].crash()
     cluster.run(5.0)
     cluster.world.hosts["n2"].start()
@@ -73,20 +73,20 @@ def test_a_home_that_restarted_hears_it_again() -> None:
 
 
 @pytest.mark.parametrize("restart", [Restart.ALWAYS, Restart.ON_FAILURE])
-def test_an_unhealthy_service_is_restarted_and_counted(restart: Restart) -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE, restart=restart))
+def test_unhealthy_service_is_restarted_as_new_attempt(restart: Restart) -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE, restart=restart))
     cluster.run(1.0)
-    cluster.tell(job, UNWELL)
+    cluster.report_condition(job, UNHEALTHY)
     cluster.run(30.0)
     assert (cluster.task(job).state, cluster.task(job).attempt) == (State.RUNNING, 2)
 
 
-def test_an_unhealthy_service_that_is_never_restarted_has_failed_and_says_why() -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE, restart=Restart.NEVER))
+def test_unhealthy_service_without_restart_fails_with_reason() -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE, restart=Restart.NEVER))
     cluster.run(1.0)
-    cluster.tell(job, UNWELL)
+    cluster.report_condition(job, UNHEALTHY)
     cluster.run(30.0)
     task = cluster.task(job)
     assert (task.state, task.attempt, task.reason) == (State.FAILED, 1, "unhealthy: connection refused")
@@ -94,11 +94,11 @@ def test_an_unhealthy_service_that_is_never_restarted_has_failed_and_says_why() 
     assert task.result.unhealthy == "connection refused"
 
 
-def test_restarts_of_the_unhealthy_back_off() -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE, backoff_s=100.0, backoff_max_s=1000.0))
+def test_restarts_of_unhealthy_service_back_off() -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE, backoff_s=100.0, backoff_max_s=1000.0))
     cluster.run(1.0)
-    cluster.tell(job, UNWELL)
+    cluster.report_condition(job, UNHEALTHY)
     cluster.run(60.0)
     assert (cluster.task(job).state, cluster.task(job).attempt) == (State.PENDING, 1)
     assert cluster.task(job).reason.startswith("unhealthy: connection refused; ")
@@ -106,44 +106,44 @@ def test_restarts_of_the_unhealthy_back_off() -> None:
     assert (cluster.task(job).state, cluster.task(job).attempt) == (State.RUNNING, 2)
 
 
-def test_an_unhealthy_batch_task_is_tried_again_while_it_has_attempts() -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", msgspec.structs.replace(asked(JobKind.BATCH), attempts_max=2))
+def test_unhealthy_batch_task_is_retried_up_to_attempt_limit() -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", msgspec.structs.replace(checked_spec(JobKind.BATCH), attempts_max=2))
     for attempt in (1, 2):
         cluster.run(30.0)
         assert (cluster.task(job).state, cluster.task(job).attempt) == (State.RUNNING, attempt)
-        cluster.tell(job, UNWELL)
+        cluster.report_condition(job, UNHEALTHY)
     cluster.run(30.0)
     assert (cluster.task(job).state, cluster.task(job).reason) == (State.FAILED, "unhealthy: connection refused")
 
 
-def test_an_unhealthy_task_that_is_only_reported_runs_on() -> None:
-    cluster = Conditions()
+def test_unhealthy_task_keeps_running_with_report_policy() -> None:
+    cluster = HealthCheckCluster()
     report = Health(command=("true",), unhealthy=OnUnhealthy.REPORT)
-    job = cluster.submit("n2", asked(JobKind.SERVICE, health=report))
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE, health=report))
     cluster.run(1.0)
-    cluster.tell(job, UNWELL)
+    cluster.report_condition(job, UNHEALTHY)
     cluster.run(60.0)
     task = cluster.task(job)
-    assert (task.state, task.attempt, task.condition) == (State.RUNNING, 1, UNWELL)
+    assert (task.state, task.attempt, task.condition) == (State.RUNNING, 1, UNHEALTHY)
     (line,) = [each for each in cluster.agent("n2").jobs() if each.id == job]
     assert line.unhealthy == 1
 
 
-def test_what_is_being_done_for_a_task_is_its_reason_until_it_runs() -> None:
-    cluster = Conditions()
+def test_startup_progress_is_shown_as_task_reason() -> None:
+    cluster = HealthCheckCluster()
     job = cluster.submit("n2")
     cluster.run(1.0)
     doing = "fetching image debian:12 from n3: 41 %"
-    cluster.tell(job, Condition(doing=doing))
+    cluster.report_condition(job, Condition(activity=doing))
     assert cluster.task(job).reason == doing
     assert cluster.agent("n2").explain(job).placed[0].reason.endswith(f"; {doing}")
-    cluster.tell(job, Condition())
+    cluster.report_condition(job, Condition())
     assert cluster.task(job).reason != doing
 
 
-def test_a_node_that_cannot_check_is_not_asked_to() -> None:
+def test_node_without_health_check_support_is_excluded() -> None:
     cluster = Cluster()
-    job = cluster.submit("n2", asked(JobKind.SERVICE))
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(10.0)
     assert "it can't check a task's health by command" in cluster.agent("n2").explain(job).summary

@@ -12,7 +12,7 @@ from scheduler import Scheduler, SchedulerConfig
 from scheduler.core.records import TABLES
 from scheduler.model.actions import Outcome, Put, RemoveContainer, Send, StartContainer, StopContainer
 from scheduler.model.codec import decode, encode
-from scheduler.model.config import ENDED_KEEP_S
+from scheduler.model.config import RESULT_RETENTION_S
 from scheduler.model.errors import BadMessage, InvalidSpec
 from scheduler.model.events import (
     ContainerEnded,
@@ -66,15 +66,15 @@ class Node:
     def boot(self) -> None:
         self.boot_epoch += 1
         self.machine = Scheduler(self.config, "n9", self.number, self.boot_epoch, 0)
-        self.take(self.machine.restore(self.now, 0.0, self.disk))
-        self.give(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
+        self.apply_outcome(self.machine.restore(self.now, 0.0, self.disk))
+        self.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
         for number in (1, 2):
-            self.give(MemberUp(f"n{number}", number, 1))
+            self.handle(MemberUp(f"n{number}", number, 1))
 
-    def give(self, event: object) -> list[object]:
-        return self.take(self.machine.handle(self.now, event))
+    def handle(self, event: object) -> list[object]:
+        return self.apply_outcome(self.machine.handle(self.now, event))
 
-    def take(self, outcome: Outcome) -> list[object]:
+    def apply_outcome(self, outcome: Outcome) -> list[object]:
         for change in outcome.changes:
             if isinstance(change, Put):
                 self.disk[change.table][change.key] = change.value
@@ -83,11 +83,11 @@ class Node:
         self.actions += outcome.actions
         return outcome.actions
 
-    def hear(self, sender: str, *items: Item) -> list[object]:
+    def receive(self, sender: str, *items: Item) -> list[object]:
         (message,) = encode(items, 1 << 20)
-        return self.give(MessagesReceived(sender, message))
+        return self.handle(MessagesReceived(sender, message))
 
-    def said(self, actions: list[object], to: str) -> list[Item]:
+    def sent_items(self, actions: list[object], to: str) -> list[Item]:
         return [
             item
             for action in actions
@@ -95,16 +95,22 @@ class Node:
             for item in decode(action.message, 1 << 20)
         ]
 
-    def admit(self, id_: AllocationId, what: JobSpec, boot_epoch: int | None = None, epoch: int = 0) -> Item:
-        order = Admit(
-            id_.job, "user", what, ((id_.index, id_.attempt),), boot_epoch or self.boot_epoch, epoch, go=int(epoch > 0)
+    def admit(self, id_: AllocationId, job_spec: JobSpec, boot_epoch: int | None = None, epoch: int = 0) -> Item:
+        command = Admit(
+            id_.job,
+            "user",
+            job_spec,
+            ((id_.index, id_.attempt),),
+            boot_epoch or self.boot_epoch,
+            epoch,
+            directive_id=int(epoch > 0),
         )
-        answers = self.said(self.hear("n1", order), "n1")
-        (answer,) = [item for item in answers if isinstance(item, Admitted | Refused)]
-        return answer
+        responses = self.sent_items(self.receive("n1", command), "n1")
+        (response,) = [item for item in responses if isinstance(item, Admitted | Refused)]
+        return response
 
 
-class Admissions(RuleBasedStateMachine):
+class AdmissionMachine(RuleBasedStateMachine):
     """Asks, ends, stops, crashes in any order, against a model of what runs."""
 
     def __init__(self) -> None:
@@ -112,23 +118,23 @@ class Admissions(RuleBasedStateMachine):
         self.node = Node(cpu_ratio_permille=1500)
         self.permitted = Resources(1500, 1 << 30, (("gpu", 2),))
         self.live: dict[AllocationId, Resources] = {}
-        self.over: dict[AllocationId, Result | None] = {}
+        self.finished: dict[AllocationId, Result | None] = {}
         self.boots: dict[AllocationId, int] = {}
 
     @rule(index=st.integers(0, 5), attempt=st.integers(1, 3), cpu=st.integers(1, 900), gpus=st.integers(0, 2))
     def ask(self, index, attempt, cpu, gpus):
         id_ = AllocationId(1001, index, attempt)
-        known = id_ in self.live or id_ in self.over
+        known = id_ in self.live or id_ in self.finished
         fit = fits(spec(cpu, gpus).request, self.permitted - self.committed())
         before = len(self.node.actions)
-        answer = self.node.admit(id_, spec(cpu, gpus), self.first_boot(id_))
+        response = self.node.admit(id_, spec(cpu, gpus), self.first_boot(id_))
         started = [action for action in self.node.actions[before:] if isinstance(action, StartContainer)]
         if id_ in self.live:
-            assert isinstance(answer, Admitted)
+            assert isinstance(response, Admitted)
         if known:
             assert not started
             return
-        assert isinstance(answer, Admitted) == bool(started)
+        assert isinstance(response, Admitted) == bool(started)
         if started:
             assert fit
             assert str(id_) in self.node.disk["allocations"]
@@ -139,55 +145,55 @@ class Admissions(RuleBasedStateMachine):
         if self.live:
             id_ = data.draw(st.sampled_from(sorted(self.live)))
             del self.live[id_]
-            said = self.node.said(self.node.give(ContainerEnded(id_, Result(exit_code=code))), "n1")
-            (ended,) = [item for item in said if isinstance(item, Ended) and item.id == id_]
+            sent = self.node.sent_items(self.node.handle(ContainerEnded(id_, Result(exit_code=code))), "n1")
+            (ended,) = [item for item in sent if isinstance(item, Ended) and item.id == id_]
             assert ended.result == Result(exit_code=code, stopped=ended.result.stopped)
-            self.over[id_] = ended.result
+            self.finished[id_] = ended.result
 
     @rule(data=st.data())
     def start(self, data):
         if self.live:
-            self.node.give(ContainerStarted(data.draw(st.sampled_from(sorted(self.live))), 0.0))
+            self.node.handle(ContainerStarted(data.draw(st.sampled_from(sorted(self.live))), 0.0))
 
     @rule(index=st.integers(0, 5), attempt=st.integers(1, 3))
     def stop(self, index, attempt):
         id_ = AllocationId(1001, index, attempt)
         self.first_boot(id_)
-        actions = self.node.hear("n1", Stop(id_, "a test"))
+        actions = self.node.receive("n1", Stop(id_, "a test"))
         assert any(isinstance(action, StopContainer) and action.id == id_ for action in actions) == (id_ in self.live)
-        if id_ not in self.live and id_ not in self.over:
-            assert Gone((id_,)) in self.node.said(actions, "n1")
-            self.over[id_] = None
+        if id_ not in self.live and id_ not in self.finished:
+            assert Gone((id_,)) in self.node.sent_items(actions, "n1")
+            self.finished[id_] = None
 
     @rule(index=st.integers(0, 5), attempt=st.integers(1, 3))
     def census(self, index, attempt):
         id_ = AllocationId(1001, index, attempt)
         self.first_boot(id_)
-        gone = Gone((id_,)) in self.node.said(self.node.hear("n1", Reconcile((id_,))), "n1")
-        assert gone == (id_ not in self.live and self.over.get(id_) is None)
+        gone = Gone((id_,)) in self.node.sent_items(self.node.receive("n1", Reconcile((id_,))), "n1")
+        assert gone == (id_ not in self.live and self.finished.get(id_) is None)
         if gone:
-            self.over[id_] = None
+            self.finished[id_] = None
 
     @rule(data=st.data())
     def take_end(self, data):
-        kept = [id_ for id_, result in self.over.items() if result is not None]
-        if kept:
-            id_ = data.draw(st.sampled_from(sorted(kept)))
-            actions = self.node.hear("n1", EndedAck((id_,)))
+        unacknowledged = [id_ for id_, result in self.finished.items() if result is not None]
+        if unacknowledged:
+            id_ = data.draw(st.sampled_from(sorted(unacknowledged)))
+            actions = self.node.receive("n1", EndedAck((id_,)))
             assert RemoveContainer(id_) in actions
             assert str(id_) not in self.node.disk["allocations"]
-            self.over[id_] = None
+            self.finished[id_] = None
 
     @rule()
     def crash(self):
         self.node.boot()
         for id_ in self.live:
-            self.node.give(ContainerStarted(id_, 0.0))
+            self.node.handle(ContainerStarted(id_, 0.0))
 
     @rule(seconds=st.floats(0.1, 30))
     def pass_time(self, seconds):
         self.node.now += seconds
-        self.node.give(Timer())
+        self.node.handle(Timer())
 
     def first_boot(self, id_: AllocationId) -> int:
         """The node's boot at which an attempt was first spoken of."""
@@ -214,13 +220,13 @@ class Admissions(RuleBasedStateMachine):
         assert due is None or due >= self.node.now
 
 
-Admissions.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestAdmissions = Admissions.TestCase
+AdmissionMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestAdmissions = AdmissionMachine.TestCase
 
 ID = AllocationId(1001, 0, 1)
 
 
-def test_a_refusal_names_the_dimension_with_both_amounts():
+def test_refusal_reports_resource_with_needed_and_free_amounts():
     node = Node()
     node.admit(ID, spec(900))
     refused = node.admit(AllocationId(1001, 1, 1), spec(200))
@@ -228,17 +234,17 @@ def test_a_refusal_names_the_dimension_with_both_amounts():
     assert (refused.cause, refused.need, refused.free) == ("cpu", 200, 100)
 
 
-def test_an_answer_carries_a_fresh_report_before_it():
+def test_admission_response_is_preceded_by_fresh_report():
     node = Node()
-    order = Admit(1001, "user", spec(100), ((0, 1),), 1)
-    said = node.said(node.hear("n1", order), "n1")
-    kinds = [type(item) for item in said]
+    command = Admit(1001, "user", spec(100), ((0, 1),), 1)
+    sent = node.sent_items(node.receive("n1", command), "n1")
+    kinds = [type(item) for item in sent]
     assert kinds.index(ReportUpdate) < kinds.index(Admitted)
-    (fresh,) = [item for item in said if isinstance(item, ReportUpdate)]
+    (fresh,) = [item for item in sent if isinstance(item, ReportUpdate)]
     assert fresh.report.committed.cpu_milli == 100
 
 
-def test_an_order_of_an_older_leader_is_refused():
+def test_admission_from_older_leader_is_refused():
     node = Node()
     assert isinstance(node.admit(ID, spec(1), epoch=2001), Admitted)
     refused = node.admit(AllocationId(1001, 1, 1), spec(1), epoch=1001)
@@ -246,7 +252,7 @@ def test_an_order_of_an_older_leader_is_refused():
     assert "older leader" in refused.cause
 
 
-def test_an_attempt_first_asked_of_an_earlier_boot_is_refused_unless_it_is_here():
+def test_admission_for_earlier_boot_is_refused_unless_already_admitted():
     node = Node()
     node.admit(ID, spec(1))
     node.boot()
@@ -254,17 +260,17 @@ def test_an_attempt_first_asked_of_an_earlier_boot_is_refused_unless_it_is_here(
     assert isinstance(node.admit(AllocationId(1001, 1, 1), spec(1), boot_epoch=1), Refused)
 
 
-def test_a_refused_attempt_never_starts_later():
+def test_refused_attempt_never_starts_later():
     node = Node()
     node.admit(ID, spec(1000))
     late = AllocationId(1001, 1, 1)
     assert isinstance(node.admit(late, spec(10)), Refused)
-    node.give(ContainerEnded(ID, Result(exit_code=0)))
+    node.handle(ContainerEnded(ID, Result(exit_code=0)))
     assert isinstance(node.admit(late, spec(10)), Refused)
     assert isinstance(node.admit(AllocationId(1001, 1, 2), spec(10)), Admitted)
 
 
-def test_a_newer_attempt_stops_the_older_one():
+def test_newer_attempt_stops_older_attempt():
     node = Node()
     node.admit(ID, spec(10))
     before = len(node.actions)
@@ -272,83 +278,85 @@ def test_a_newer_attempt_stops_the_older_one():
     assert any(isinstance(each, StopContainer) and each.id == ID for each in node.actions[before:])
 
 
-def test_a_stop_by_a_node_that_is_not_the_home_is_ignored():
+def test_stop_from_node_other_than_home_is_ignored():
     node = Node()
     node.admit(ID, spec(10))
-    assert not any(isinstance(each, StopContainer) for each in node.hear("n2", Stop(ID, "mischief")))
+    assert not any(isinstance(each, StopContainer) for each in node.receive("n2", Stop(ID, "mischief")))
 
 
-def test_ends_are_repeated_until_taken_and_kept_over_a_restart():
+def test_result_is_resent_until_acknowledged_and_survives_restart():
     node = Node()
     node.admit(ID, spec(10))
-    node.give(ContainerEnded(ID, Result(exit_code=3)))
+    node.handle(ContainerEnded(ID, Result(exit_code=3)))
     node.boot()
     node.now += 5
-    assert Ended(ID, Result(exit_code=3)) in node.said(node.actions[-20:], "n1")
-    node.hear("n1", EndedAck((ID,)))
+    assert Ended(ID, Result(exit_code=3)) in node.sent_items(node.actions[-20:], "n1")
+    node.receive("n1", EndedAck((ID,)))
     assert not node.disk["allocations"]
 
 
-def test_an_end_whose_home_is_gone_for_good_is_forgotten_in_time():
+def test_unacknowledged_result_eventually_expires():
     node = Node()
     node.admit(ID, spec(10))
-    node.give(ContainerEnded(ID, Result(exit_code=0)))
-    node.now += ENDED_KEEP_S + 1
-    assert RemoveContainer(ID) in node.give(Timer())
+    node.handle(ContainerEnded(ID, Result(exit_code=0)))
+    node.now += RESULT_RETENTION_S + 1
+    assert RemoveContainer(ID) in node.handle(Timer())
     assert not node.disk["allocations"]
 
 
-def test_homes_hear_regularly_what_is_held_of_them():
+def test_allocation_status_is_sent_to_home_periodically():
     node = Node(holding_interval_s=10.0)
     node.admit(ID, spec(10))
-    node.give(ContainerStarted(ID, 1700.0))
+    node.handle(ContainerStarted(ID, 1700.0))
     node.now += 10.5
-    assert AllocationStatus((ID,), (True,), (NO_ENDPOINT,), (), (1700.0,)) in node.said(node.give(Timer()), "n1")
+    assert AllocationStatus((ID,), (True,), (NO_ENDPOINT,), (), (1700.0,)) in node.sent_items(
+        node.handle(Timer()), "n1"
+    )
 
 
-def test_a_container_that_nobody_ordered_is_stopped_and_removed():
+def test_unknown_container_is_stopped_and_removed():
     node = Node()
-    stranger = AllocationId(5001, 0, 1)
-    assert any(isinstance(each, StopContainer) for each in node.give(ContainerStarted(stranger, 0.0)))
-    assert RemoveContainer(stranger) in node.give(ContainerEnded(stranger, Result(signal=9)))
+    unknown_id = AllocationId(5001, 0, 1)
+    assert any(isinstance(each, StopContainer) for each in node.handle(ContainerStarted(unknown_id, 0.0)))
+    assert RemoveContainer(unknown_id) in node.handle(ContainerEnded(unknown_id, Result(signal=9)))
 
 
-def test_a_cordoned_node_takes_nothing_and_says_so():
+def test_cordoned_node_refuses_tasks_with_reason():
     node = Node()
-    node.give(SetAccepting(False))
+    node.handle(SetAccepting(False))
     refused = node.admit(ID, spec(10))
     assert isinstance(refused, Refused)
     assert refused.cause == "the node takes nothing new"
 
 
-def test_a_node_with_a_full_disk_takes_nothing_until_there_is_room_again():
+def test_node_with_full_disk_refuses_tasks_until_space_is_freed():
     node = Node()
-    node.give(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), trouble="its disk is full"))
+    node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), fault="its disk is full"))
     refused = node.admit(ID, spec(10))
     assert isinstance(refused, Refused)
     assert refused.cause == "its disk is full"
-    assert not offers(node)
-    node.give(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
-    assert offers(node)
+    assert not is_accepting(node)
+    node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
+    assert is_accepting(node)
     assert isinstance(node.admit(AllocationId(ID.job, ID.index, ID.attempt + 1), spec(10)), Admitted)
 
 
-def offers(node):
+def is_accepting(node):
     (status,) = [each for each in node.machine.nodes() if each.name == "n9"]
     return status.report.accepting
 
 
-def test_labels_that_would_not_fit_into_a_report_are_refused_and_change_nothing():
+def test_oversized_labels_are_rejected_without_side_effects():
     node = Node()
     labels = tuple((f"label{number}", "x" * 40) for number in range(40))
     with pytest.raises(InvalidSpec, match="labels"):
-        node.give(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), labels))
+        node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), labels))
     assert isinstance(node.admit(ID, spec(10)), Admitted)
 
 
 @pytest.mark.parametrize("message", [b"", b"\xc1", b"\x93\x01\x02\x03", msgspec.msgpack.encode([["stop", 1]])])
-def test_what_is_no_message_is_refused_and_changes_nothing(message):
+def test_malformed_message_is_rejected_without_side_effects(message):
     node = Node()
     with pytest.raises(BadMessage):
-        node.give(MessagesReceived("n1", message))
+        node.handle(MessagesReceived("n1", message))
     assert isinstance(node.admit(ID, spec(10)), Admitted)

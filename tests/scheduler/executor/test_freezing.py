@@ -31,26 +31,26 @@ MIB = 1 << 20
 WHOLE = Resources(1000, 64 * MIB)
 
 
-class Frosty(Cluster):
+class FreezingCluster(Cluster):
     """Nodes that can freeze, tiers, and a policy that has lower ones stand still; all that hosts were asked to do."""
 
     def __init__(self, nodes: int = 1, labels: tuple[tuple[str, str], ...] = ((LIMITS, FREEZE),), **policy: object):
         self.world = World(replace(plan(nodes, 1e6), labels=(labels,) * nodes))
-        self.asked: list[object] = []
+        self.container_actions: list[object] = []
         for host in self.world.hosts.values():
-            host._carry_out = self._noting(host._carry_out)  # type: ignore[method-assign]
+            host._execute = self._recording(host._execute)  # type: ignore[method-assign]
         self.world.begin()
         self.run(5.0)
-        put(self, "partition/high", Partition(tier=10))
-        put(self, "partition/higher", Partition(tier=20))
-        put(self, "preemption/default", Preemption(**{"mode": PreemptMode.FREEZE, "run_min_s": 0.0, **policy}))
+        set_setting(self, "partition/high", Partition(tier=10))
+        set_setting(self, "partition/higher", Partition(tier=20))
+        set_setting(self, "preemption/default", Preemption(**{"mode": PreemptMode.FREEZE, "run_min_s": 0.0, **policy}))
         self.run(15)
 
-    def _noting(self, honest):
+    def _recording(self, original):
         def carry_out(action: object) -> None:
             if isinstance(action, FreezeContainer | ThawContainer | StopContainer):
-                self.asked.append(action)
-            honest(action)
+                self.container_actions.append(action)
+            original(action)
 
         return carry_out
 
@@ -58,7 +58,7 @@ class Frosty(Cluster):
     def host(self) -> Host:
         return self.world.hosts["n1"]
 
-    def low(self, **facts: object) -> int:
+    def submit_low_tier(self, **facts: object) -> int:
         job = self.submit("n1", spec(**facts))
         self.run(2)
         return job
@@ -67,14 +67,14 @@ class Frosty(Cluster):
         containers = [(id_, each) for host in self.world.hosts.values() for id_, each in host.containers.items()]
         return [job for job in jobs if any(id_.job == job and each.frozen for id_, each in containers)]
 
-    def end(self, job: int) -> None:
+    def finish(self, job: int) -> None:
         container = self.host.containers[AllocationId(job, 0, 1)]
         self.host._end_container(AllocationId(job, 0, 1), container.outcome)  # type: ignore[arg-type]
 
 
-def put(cluster: Cluster, name: str, value: AnySetting) -> None:
+def set_setting(cluster: Cluster, name: str, value: AnySetting) -> None:
     host = cluster.world.hosts["n1"]
-    host.ask(SetSetting(name, value, host.unix()), lambda _: None)
+    host.request(SetSetting(name, value, host.unix()), lambda _: None)
     cluster.run(0.2)
 
 
@@ -95,89 +95,89 @@ def states(cluster: Cluster, *jobs: int) -> list[str]:
 # --- who stands, and when it goes on
 
 
-def test_a_lower_tier_stands_still_for_a_higher_one_and_goes_on_in_the_same_try() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_lower_tier_is_frozen_and_resumes_in_same_attempt() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
     assert (cluster.frozen(low, high), states(cluster, low, high)) == ([low], ["running", "running"])
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(1)
     assert cluster.frozen(low) == []
-    cluster.end(low)
+    cluster.finish(low)
     cluster.run(5)
     assert (task(cluster, low).state, task(cluster, low).attempt) == (State.SUCCEEDED, 1)
 
 
-def test_a_frozen_tasks_view_names_the_job_it_is_frozen_for_until_it_goes_on() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_frozen_task_shows_preempting_job_until_it_resumes() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
-    words = f"frozen for job {high} by preemption since "
-    assert task(cluster, low).reason.startswith(words)
+    expected_text = f"frozen for job {high} by preemption since "
+    assert task(cluster, low).reason.startswith(expected_text)
     assert task(cluster, low).condition.frozen
-    assert words in cluster.agent("n1").explain(low).summary
-    assert words in cluster.agent("n1").explain(low).placed[0].reason
+    assert expected_text in cluster.agent("n1").explain(low).summary
+    assert expected_text in cluster.agent("n1").explain(low).placed[0].reason
     assert [each.frozen for each in cluster.agent("n1").jobs() if each.id == low] == [1]
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(2)
     assert msgspec.structs.replace(task(cluster, low).condition, stood=None) == Condition()
     assert "frozen" not in task(cluster, low).reason
 
 
-def test_how_often_and_how_long_it_stood_is_remembered_over_restarts_and_its_end() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_freeze_totals_survive_restart_and_task_exit() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     for lasted_s in (20, 40):
         high = cluster.submit("n1", spec("high"))
         cluster.run(5)
         cluster.run(lasted_s - 5)
-        cluster.end(high)
+        cluster.finish(high)
         cluster.run(2)
-    words = "it stood still for higher tiers 2 times, 6"
-    assert words in task(cluster, low).reason
-    assert words in cluster.agent("n1").explain(low).placed[0].reason
+    expected_text = "it stood still for higher tiers 2 times, 6"
+    assert expected_text in task(cluster, low).reason
+    assert expected_text in cluster.agent("n1").explain(low).placed[0].reason
     third = cluster.submit("n1", spec("high"))
     cluster.run(5)
     assert task(cluster, low).stood.times == 2
     assert task(cluster, low).reason.startswith(f"frozen for job {third} by preemption since ")
-    assert f"; before, {words}" in task(cluster, low).reason
+    assert f"; before, {expected_text}" in task(cluster, low).reason
     cluster.host.crash()
     cluster.run(1)
     cluster.host.start()
     cluster.run(14)
-    cluster.end(third)
+    cluster.finish(third)
     cluster.run(2)
-    cluster.end(low)
+    cluster.finish(low)
     cluster.run(5)
     assert "it stood still for higher tiers 3 times, 8" in task(cluster, low).reason
     assert task(cluster, low).stood.times == 3
     assert task(cluster, low).stood.sum_s == pytest.approx(80, abs=6)
 
 
-def test_one_that_is_ended_where_it_stands_counts_that_and_one_that_never_stood_says_nothing() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_freeze_totals_include_exit_while_frozen_and_are_empty_if_never_frozen() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(10)
-    cluster.end(low)
+    cluster.finish(low)
     cluster.run(5)
     assert (task(cluster, low).stood.times, round(task(cluster, low).stood.sum_s, -1)) == (1, 10)
     assert "it stood still for higher tiers 1 time," in task(cluster, low).reason
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(5)
     assert task(cluster, high).stood == FreezeTotals()
     assert "stood" not in task(cluster, high).reason
 
 
-def test_its_memory_stays_booked_and_its_cpu_does_not() -> None:
-    cluster = Frosty()
-    cluster.low(request=Resources(1000, 600 * MIB))
+def test_frozen_task_releases_cpu_but_not_memory() -> None:
+    cluster = FreezingCluster()
+    cluster.submit_low_tier(request=Resources(1000, 600 * MIB))
     large = cluster.submit("n1", spec("high", request=Resources(1000, 600 * MIB)))
     cluster.run(5)
     assert states(cluster, large) == ["pending"]
-    assert not cluster.asked, "freezing makes no memory, so nobody stands for nothing"
+    assert not cluster.container_actions, "freezing makes no memory, so nobody stands for nothing"
     small = cluster.submit("n1", spec("higher", request=Resources(1000, 300 * MIB)))
     cluster.run(5)
     assert states(cluster, small) == ["running"]
@@ -193,47 +193,47 @@ def test_its_memory_stays_booked_and_its_cpu_does_not() -> None:
         {"queueing": Queueing(exclusive=True)},
     ],
 )
-def test_what_must_not_stand_is_neither_frozen_nor_stopped(facts: dict[str, object]) -> None:
-    cluster = Frosty()
-    low = cluster.low(**facts)
+def test_ineligible_task_is_neither_frozen_nor_stopped(facts: dict[str, object]) -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier(**facts)
     high = cluster.submit("n1", spec("high"))
     cluster.run(20)
-    assert (states(cluster, low, high), cluster.asked) == (["running", "pending"], [])
+    assert (states(cluster, low, high), cluster.container_actions) == (["running", "pending"], [])
 
 
-def test_a_node_that_can_not_freeze_is_asked_for_nothing() -> None:
-    cluster = Frosty(labels=((LIMITS, "rlimits"),))
-    low = cluster.low()
+def test_node_without_freezer_preempts_nothing() -> None:
+    cluster = FreezingCluster(labels=((LIMITS, "rlimits"),))
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(20)
-    assert (states(cluster, low, high), cluster.asked) == (["running", "pending"], [])
+    assert (states(cluster, low, high), cluster.container_actions) == (["running", "pending"], [])
 
 
-def test_what_its_owner_froze_is_left_alone() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_task_frozen_by_owner_is_not_preempted() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     cluster.host.post(ContainerCondition(AllocationId(low, 0, 1), Condition(frozen=True)))
     high = cluster.submit("n1", spec("high"))
     cluster.run(20)
-    assert (states(cluster, high), cluster.asked) == (["pending"], [])
+    assert (states(cluster, high), cluster.container_actions) == (["pending"], [])
 
 
-def test_no_more_stand_than_it_takes_and_the_youngest_first() -> None:
-    cluster = Frosty()
+def test_only_needed_tasks_are_frozen_youngest_first() -> None:
+    cluster = FreezingCluster()
     half = Resources(400, 64 * MIB)
-    low = [cluster.low(request=half), cluster.low(request=half)]
+    low = [cluster.submit_low_tier(request=half), cluster.submit_low_tier(request=half)]
     high = cluster.submit("n1", spec("high", request=half))
     cluster.run(5)
     assert (cluster.frozen(*low, high), states(cluster, high)) == ([low[1]], ["running"])
 
 
-def test_what_goes_on_may_run_for_its_shortest_time_before_it_stands_again() -> None:
-    cluster = Frosty(run_min_s=30.0)
-    low = cluster.low()
+def test_resumed_task_runs_for_minimum_time_before_next_freeze() -> None:
+    cluster = FreezingCluster(run_min_s=30.0)
+    low = cluster.submit_low_tier()
     cluster.run(30)
     first = cluster.submit("n1", spec("high"))
     cluster.run(5)
-    cluster.end(first)
+    cluster.finish(first)
     cluster.run(1)
     second = cluster.submit("n1", spec("high"))
     cluster.run(20)
@@ -245,86 +245,86 @@ def test_what_goes_on_may_run_for_its_shortest_time_before_it_stands_again() -> 
 # --- whose the CPU is
 
 
-def test_nobody_of_its_own_tier_slips_into_the_cpu_it_waits_for() -> None:
+def test_same_tier_cannot_take_cpu_of_frozen_task() -> None:
     """It takes back what is left bit by bit, and nobody is told that there is room."""
-    cluster = Frosty()
-    low = cluster.low()
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = [cluster.submit("n1", spec("high", request=Resources(cpu, 64 * MIB))) for cpu in (600, 300)]
     cluster.run(10)
     assert (cluster.frozen(low), states(cluster, *high)) == ([low], ["running", "running"])
     other = cluster.submit("n1", spec(request=Resources(100, 64 * MIB)))
     cluster.run(3)
-    cluster.end(high[0])
+    cluster.finish(high[0])
     cluster.run(10)
     assert (cluster.frozen(low), states(cluster, other)) == ([low], ["pending"])
-    cluster.end(high[1])
+    cluster.finish(high[1])
     cluster.run(5)
     assert (cluster.frozen(low), states(cluster, other)) == ([], ["pending"])
 
 
-def test_expected_starts_leave_out_cpu_that_frozen_tasks_take_back() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_expected_starts_exclude_cpu_reclaimed_by_frozen_tasks() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high", time_limit_s=100.0))
     cluster.run(5)
     assert cluster.frozen(low, high) == [low]
     behind = cluster.submit("n1", spec())
     cluster.run(5)
     leader = cluster.agent("n1").parts.leader
-    told_s = leader.expected_starts_s()[behind]
+    expected_start_s = leader.expected_starts_s()[behind]
     low_runs_s = cluster.agent("n1").parts.config.estimate_s
-    assert 90 + 0.99 * low_runs_s < told_s - cluster.world.kernel.now < 100 + low_runs_s
+    assert 90 + 0.99 * low_runs_s < expected_start_s - cluster.world.kernel.now < 100 + low_runs_s
 
 
-def test_a_higher_tier_may_have_what_was_taken_back_and_freezes_nobody_for_it() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_higher_tier_uses_reclaimed_cpu_without_freezing_more_tasks() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     first = cluster.submit("n1", spec("high", request=Resources(300, 64 * MIB)))
     cluster.run(5)
     second = cluster.submit("n1", spec("high", request=Resources(700, 64 * MIB)))
     cluster.run(5)
     assert (cluster.frozen(low), states(cluster, first, second)) == ([low], ["running", "running"])
-    assert [type(each) for each in cluster.asked] == [FreezeContainer]
+    assert [type(each) for each in cluster.container_actions] == [FreezeContainer]
 
 
-def test_of_two_that_stand_the_higher_tier_goes_on_first() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_frozen_task_of_higher_tier_resumes_first() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     middle = cluster.submit("n1", spec("high"))
     cluster.run(5)
     high = cluster.submit("n1", spec("higher"))
     cluster.run(5)
     assert cluster.frozen(low, middle, high) == [low, middle]
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(2)
     assert cluster.frozen(low, middle) == [low]
-    cluster.end(middle)
+    cluster.finish(middle)
     cluster.run(2)
     assert cluster.frozen(low) == []
 
 
-def test_it_goes_on_when_the_job_it_stands_for_is_cancelled_before_it_came() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_task_resumes_if_preempting_job_is_cancelled_before_start() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     admission = cluster.agent("n1").parts.executor.admission
     admission._refusal = lambda *_: ("no", 0, 0)  # type: ignore[method-assign]
     high = cluster.submit("n1", spec("high"))
     cluster.run(1)
     assert cluster.frozen(low) == [low]
-    cluster.host.ask(CancelJob(high, 0.0), lambda _: None)
+    cluster.host.request(CancelJob(high, 0.0), lambda _: None)
     cluster.run(SchedulerConfig().hold_ttl_s)
     assert cluster.frozen(low) == []
 
 
-def test_it_goes_on_at_the_moment_when_a_hold_for_a_higher_tier_ends_unsaid() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_task_resumes_as_soon_as_higher_tier_hold_expires() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
     now = cluster.host.clock()
     hold = HoldCapacity(99, 1, "nobody", 7, 0, (-10.0, 0.0, 0.0, 7.0), 0.0, WHOLE)
     cluster.agent("n1").parts.executor.holds.on_hold_capacity(now, hold)
-    cluster.end(high)
+    cluster.finish(high)
     ttl_s = SchedulerConfig().hold_ttl_s
     cluster.run(ttl_s - 0.1)
     assert cluster.frozen(low) == [low]
@@ -332,15 +332,15 @@ def test_it_goes_on_at_the_moment_when_a_hold_for_a_higher_tier_ends_unsaid() ->
     assert cluster.frozen(low) == []
 
 
-def test_a_hold_for_its_own_tier_does_not_keep_it_from_going_on() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_hold_of_same_tier_does_not_block_resume() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
     waiting = cluster.submit("n1", spec(priority=1000))
     cluster.run(5)
     assert waiting in cluster.agent("n1").parts.executor.holds._holds
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(1)
     assert (cluster.frozen(low), states(cluster, waiting)) == ([], ["pending"])
 
@@ -348,9 +348,9 @@ def test_a_hold_for_its_own_tier_does_not_keep_it_from_going_on() -> None:
 # --- what may go wrong
 
 
-def test_one_that_can_not_be_frozen_is_not_asked_again_and_the_room_is_refused() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_failed_freeze_is_not_retried_and_preemption_is_declined() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     cluster.host._freeze_container = lambda life, action, fails: cluster.host._deliver(  # type: ignore[method-assign]
         life, ContainerFrozen(action.id, "it does not stop")
     )
@@ -358,19 +358,19 @@ def test_one_that_can_not_be_frozen_is_not_asked_again_and_the_room_is_refused()
     cluster.run(30)
     assert states(cluster, low, high) == ["running", "pending"]
     assert task(cluster, low).stood == FreezeTotals()
-    assert [type(each) for each in cluster.asked] == [FreezeContainer]
+    assert [type(each) for each in cluster.container_actions] == [FreezeContainer]
     assert cluster.agent("n1").frozen() == {}
     assert _record(cluster, low).frozen_for is None
     assert cluster.agent("n1").explain(high).making_room == 0
 
 
-def _record(cluster: Frosty, job: int) -> AllocationRecord:
+def _record(cluster: FreezingCluster, job: int) -> AllocationRecord:
     return msgspec.msgpack.decode(cluster.host.disk[ALLOCATIONS][f"{job}.0.1"], type=AllocationRecord)
 
 
-def test_a_restarted_agent_freezes_it_again_before_anything_takes_its_cpu() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_restarted_agent_refreezes_task_before_admitting_others() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
     assert _record(cluster, low).frozen_for is not None
@@ -379,63 +379,63 @@ def test_a_restarted_agent_freezes_it_again_before_anything_takes_its_cpu() -> N
     cluster.host.start()
     cluster.run(10)
     assert (cluster.frozen(low), states(cluster, low, high)) == ([low], ["running", "running"])
-    again = [each for each in cluster.asked if isinstance(each, FreezeContainer)]
-    assert [each.again for each in again] == [False, True]
+    again = [each for each in cluster.container_actions if isinstance(each, FreezeContainer)]
+    assert [each.recovering for each in again] == [False, True]
     assert task(cluster, low).reason.startswith(f"frozen for job {high} by preemption")
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(2)
     assert cluster.frozen(low) == []
     assert _record(cluster, low).frozen_for is None
 
 
-def test_a_cancelled_one_has_no_grace_for_that_would_be_somebody_elses_cpu() -> None:
-    cluster = Frosty()
-    low = cluster.low(stop_grace_s=60.0)
+def test_cancelled_frozen_task_gets_no_grace_period() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier(stop_grace_s=60.0)
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
-    cluster.host.ask(CancelJob(low, 0.0), lambda _: None)
+    cluster.host.request(CancelJob(low, 0.0), lambda _: None)
     cluster.run(1)
     assert states(cluster, low, high) == ["cancelled", "running"]
-    (stop,) = [each for each in cluster.asked if isinstance(each, StopContainer)]
+    (stop,) = [each for each in cluster.container_actions if isinstance(each, StopContainer)]
     assert stop.grace_s == 0
 
 
-def test_the_checks_notice_a_node_that_gives_a_cancelled_frozen_task_a_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_grace_period_for_cancelled_frozen_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PreemptionFreezer, "grace_s", lambda _, held: held.allocation.spec.stop_grace_s)
-    cluster = Frosty()
-    low = cluster.low()
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     cluster.submit("n1", spec("high"))
     cluster.run(5)
-    cluster.host.ask(CancelJob(low, 0.0), lambda _: None)
+    cluster.host.request(CancelJob(low, 0.0), lambda _: None)
     cluster.world.run_until(cluster.world.kernel.now + 0.5)
     assert [each.promise for each in cluster.world.checks.violations] == ["a node is the authority"]
 
 
-def test_its_limits_can_not_be_changed_while_it_stands() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_limits_of_frozen_task_cannot_be_updated() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     cluster.submit("n1", spec("high"))
     cluster.run(5)
     changed = spec(request=Resources(500, 64 * MIB))
-    cluster.host.ask(UpdateJob(low, changed), lambda _: None)
+    cluster.host.request(UpdateJob(low, changed), lambda _: None)
     cluster.run(5)
     assert cluster.agent("n1").update_status(low).refusals == (f"task 0 on n1: {FROZEN_NOW}",)
 
 
-def test_what_is_frozen_stays_so_when_the_policy_changes_until_its_cpu_is_free() -> None:
-    cluster = Frosty()
-    low = cluster.low()
+def test_task_stays_frozen_after_policy_change_until_cpu_is_free() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
     cluster.run(5)
-    put(cluster, "preemption/default", Preemption())
+    set_setting(cluster, "preemption/default", Preemption())
     cluster.run(5)
     assert cluster.frozen(low) == [low]
-    cluster.end(high)
+    cluster.finish(high)
     cluster.run(2)
     assert cluster.frozen(low) == []
 
 
-def test_worlds_that_freeze_break_no_promise_and_stop_nobody_for_a_higher_tier() -> None:
+def test_simulations_with_freezing_keep_invariants() -> None:
     frozen = 0
     for seed in range(8):
         on = FaultKinds(
@@ -456,14 +456,14 @@ def test_worlds_that_freeze_break_no_promise_and_stop_nobody_for_a_higher_tier()
     assert frozen > 10
 
 
-def test_an_array_of_many_goes_on_one_by_one_as_cpu_comes_free() -> None:
-    cluster = Frosty()
-    low = cluster.low(request=Resources(250, 64 * MIB), array=ArrayRange(0, 3))
+def test_array_tasks_resume_gradually_as_cpu_becomes_free() -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier(request=Resources(250, 64 * MIB), array=ArrayRange(0, 3))
     high = [cluster.submit("n1", spec("high", request=Resources(500, 64 * MIB))) for _ in range(2)]
     cluster.run(10)
     assert states(cluster, *high) == ["running", "running"]
     assert len(cluster.agent("n1").frozen()) == 4
     assert "4 of them can't run now" in cluster.agent("n1").explain(low).summary
-    cluster.end(high[0])
+    cluster.finish(high[0])
     cluster.run(2)
     assert len(cluster.agent("n1").frozen()) == 2

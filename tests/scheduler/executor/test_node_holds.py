@@ -15,7 +15,7 @@ def hold(sequence: int, job: int, amount: Resources = ONE) -> HoldCapacity:
     return HoldCapacity(1, sequence, "n2", job, 0, (0.0, float(job)), 0.0, amount)
 
 
-def test_thousands_of_ended_holds_are_remembered_until_their_time_is_over() -> None:
+def test_released_holds_leave_tombstones_until_ttl() -> None:
     holds = NodeHolds(CONFIG)
     for job in range(1, 2001):
         holds.on_hold_capacity(0.0, hold(2 * job, job))
@@ -24,13 +24,13 @@ def test_thousands_of_ended_holds_are_remembered_until_their_time_is_over() -> N
     holds.on_hold_capacity(1.0, hold(20, 10))
     assert holds.jobs(1.0) == [], "a late older message holds nothing"
     holds.on_hold_capacity(CONFIG.hold_ttl_s + 1.0, hold(5000, 3000))
-    assert (len(holds._over), holds.jobs(CONFIG.hold_ttl_s + 1.0)) == (0, [3000])
+    assert (len(holds._tombstones), holds.jobs(CONFIG.hold_ttl_s + 1.0)) == (0, [3000])
 
 
-def test_a_job_that_was_ended_gets_a_newer_hold() -> None:
+def test_newer_hold_replaces_released_hold() -> None:
     holds = NodeHolds(CONFIG)
     holds.on_hold_capacity(0.0, hold(1, 7, NOTHING))
     holds.on_hold_capacity(0.0, hold(2, 7))
     assert holds.jobs(0.0) == [7]
-    holds.started(7, 1)
+    holds.on_started(7, 1)
     assert holds.jobs(0.0) == []

@@ -14,9 +14,9 @@ from scheduler.model.actions import (
     FreezeContainer,
     RemoveContainer,
     Send,
+    SetCpuWeight,
     StopContainer,
     ThawContainer,
-    WeighContainer,
 )
 from scheduler.model.codec import decode, encode
 from scheduler.model.events import (
@@ -44,7 +44,7 @@ from scheduler.model.task import AllocationId, Result
 from scheduler.overcommit.relief import kernel_score
 
 GIB = 1 << 30
-HAS = Resources(4000, 10 * GIB)
+CAPACITY = Resources(4000, 10 * GIB)
 
 
 class Node:
@@ -53,33 +53,33 @@ class Node:
     def __init__(self, **config):
         self.machine = Scheduler(SchedulerConfig(**config), "n9", 9, 1, 0)
         self.now, self.notices, self.numbers, self.cores = 0.0, [], itertools.count(1), 4
-        self.take(self.machine.restore(0.0, 0.0, {table: {} for table in TABLES}))
+        self.apply_outcome(self.machine.restore(0.0, 0.0, {table: {} for table in TABLES}))
         self.measure()
-        self.give(MemberUp("n1", 1, 1))
+        self.handle(MemberUp("n1", 1, 1))
 
-    def take(self, outcome):
+    def apply_outcome(self, outcome):
         self.notices += outcome.notices
         return outcome.actions
 
-    def give(self, event):
-        return self.take(self.machine.handle(self.now, event))
+    def handle(self, event):
+        return self.apply_outcome(self.machine.handle(self.now, event))
 
     def measure(self, tasks=None):
         labels = (("limits", "freeze"),)
-        has = Resources(self.cores * 1000, HAS.memory_bytes)
-        return self.give(ResourcesMeasured(HAS, has, Resources(), labels, unix_s=self.now, tasks=tasks))
+        has = Resources(self.cores * 1000, CAPACITY.memory_bytes)
+        return self.handle(ResourcesMeasured(CAPACITY, has, Resources(), labels, unix_s=self.now, tasks=tasks))
 
     def run(self, memory_gib=1, limit_gib=0, cpu=100, **spec):
         id_ = AllocationId(next(self.numbers) * 1000 + 1, 0, 1)
         limit, request = Resources(0, limit_gib * GIB), Resources(cpu, int(memory_gib * GIB))
-        order = Admit(id_.job, "ana", JobSpec("x", ("x",), request, limit, **spec), ((0, 1),), 1)
-        self.give(MessagesReceived("n1", *encode([order], 1 << 20)))
-        self.started = self.give(ContainerStarted(id_, self.now))
+        command = Admit(id_.job, "ana", JobSpec("x", ("x",), request, limit, **spec), ((0, 1),), 1)
+        self.handle(MessagesReceived("n1", *encode([command], 1 << 20)))
+        self.started = self.handle(ContainerStarted(id_, self.now))
         return id_
 
     def memory(self, free_gib, **used_gib):
         tasks = tuple((AllocationId.parse(key), int(size * GIB)) for key, size in used_gib.items())
-        return self.give(MemoryMeasured(int(free_gib * GIB), tasks))
+        return self.handle(MemoryMeasured(int(free_gib * GIB), tasks))
 
     def cpu(self, *uses, times=1):
         reactions = []
@@ -88,106 +88,118 @@ class Node:
             reactions += self.measure(tuple(TaskUse(*each, 0, 0) for each in uses))
         return reactions
 
-    def told(self):
-        told, self.notices = [(each.kind, each.job, each.text) for each in self.notices], []
-        return told
+    def pop_notices(self):
+        notices, self.notices = [(each.kind, each.job, each.text) for each in self.notices], []
+        return notices
 
 
-def of(actions, kind):
+def of_type(actions, kind):
     return [each for each in actions if isinstance(each, kind)]
 
 
-def test_only_who_may_take_more_than_he_asked_for_is_watched_and_held_from_the_start():
+def test_only_tasks_that_may_exceed_their_request_are_guarded_and_capped_at_start():
     node = Node()
-    calm, wild = node.run(2), node.run(1, limit_gib=8)
-    assert node.machine.guarded() == [wild]
-    (cap,) = of(node.started, CapMemory)
-    assert cap == CapMemory(wild, 4.5 * GIB, False), "what it asked for, and half of what nobody was promised"
-    (cap,) = of(node.memory(9.5, **{str(wild): 0.5}), CapMemory)
-    assert cap == CapMemory(wild, 5.75 * GIB, False), "half of what is left, as others don't use all they were promised"
-    assert not of(node.memory(9, **{str(wild): 0.9}), CapMemory), "small changes are left"
+    calm, burstable = node.run(2), node.run(1, limit_gib=8)
+    assert node.machine.guarded() == [burstable]
+    (cap,) = of_type(node.started, CapMemory)
+    assert cap == CapMemory(burstable, 4.5 * GIB, False), "what it asked for, and half of what nobody was promised"
+    (cap,) = of_type(node.memory(9.5, **{str(burstable): 0.5}), CapMemory)
+    assert cap == CapMemory(burstable, 5.75 * GIB, False), (
+        "half of what is left, as others don't use all they were promised"
+    )
+    assert not of_type(node.memory(9, **{str(burstable): 0.9}), CapMemory), "small changes are left"
     assert calm not in node.machine.guarded()
 
 
-def test_memory_caps_leave_some_room_even_if_all_tasks_grow_to_theirs():
+def test_memory_caps_leave_headroom_if_all_tasks_reach_them():
     node = Node()
-    wild = [node.run(0.5, limit_gib=8) for _ in range(5)]
-    free, sizes = 7.0, dict.fromkeys(wild, 0.1)
+    burstable = [node.run(0.5, limit_gib=8) for _ in range(5)]
+    free, sizes = 7.0, dict.fromkeys(burstable, 0.1)
     held = {}
-    for grows in (None, wild[0], wild[0], wild[3], None):
+    for grows in (None, burstable[0], burstable[0], burstable[3], None):
         if grows is not None:
             sizes[grows] += 0.5
             free -= 0.5
-        caps = of(node.memory(free, **{str(id_): size for id_, size in sizes.items()}), CapMemory)
+        caps = of_type(node.memory(free, **{str(id_): size for id_, size in sizes.items()}), CapMemory)
         held |= {each.id: each.size_bytes / GIB for each in caps}
-        rooms = {id_: held[id_] - max(0.5, sizes[id_]) for id_ in held}
-        assert sum(rooms.values()) < free
+        headroom = {id_: held[id_] - max(0.5, sizes[id_]) for id_ in held}
+        assert sum(headroom.values()) < free
         if grows is not None:
-            assert rooms[grows] > free * 5 / 6 / 2 * 3 / 4, "who grows alone gets about half"
+            assert headroom[grows] > free * 5 / 6 / 2 * 3 / 4, "who grows alone gets about half"
 
 
-def test_a_new_agent_and_a_new_limit_hold_anew_whatever_was_held():
+def test_memory_cap_is_reapplied_after_agent_restart_and_limit_update():
     node = Node()
-    wild = node.run(1, limit_gib=3)
-    assert not of(node.started, CapMemory), "it may have all that its limit says"
+    burstable = node.run(1, limit_gib=3)
+    assert not of_type(node.started, CapMemory), "it may have all that its limit says"
     guard = node.machine.parts.executor.memory_guard
-    guard.restored(node.machine.parts.executor.allocations()[wild])
-    assert of(node.give(ContainerStarted(wild, node.now)), CapMemory) == [CapMemory(wild, 0, False)]
-    node.memory(1.1, **{str(wild): 1})
-    spec = msgspec.structs.replace(node.machine.parts.executor.allocations()[wild].allocation.spec, limit=Resources())
-    node.give(MessagesReceived("n1", *encode([UpdateTasks(wild.job, 1, spec, ((0, 1),))], 1 << 20)))
-    assert of(node.give(ContainerUpdated(wild, 1, "")), CapMemory) == [CapMemory(wild, 0, False)], "it keeps to it now"
+    guard.on_restored(node.machine.parts.executor.allocations()[burstable])
+    assert of_type(node.handle(ContainerStarted(burstable, node.now)), CapMemory) == [CapMemory(burstable, 0, False)]
+    node.memory(1.1, **{str(burstable): 1})
+    spec = msgspec.structs.replace(
+        node.machine.parts.executor.allocations()[burstable].allocation.spec, limit=Resources()
+    )
+    node.handle(MessagesReceived("n1", *encode([UpdateTasks(burstable.job, 1, spec, ((0, 1),))], 1 << 20)))
+    assert of_type(node.handle(ContainerUpdated(burstable, 1, "")), CapMemory) == [CapMemory(burstable, 0, False)], (
+        "it keeps to it now"
+    )
 
 
 @given(st.integers(1, 1 << 20), st.data())
-def test_the_kernel_ends_no_task_that_keeps_to_its_request_before_one_that_need_not(offered, data):
+def test_oom_score_puts_tasks_that_may_exceed_their_request_first(offered, data):
     keeps = data.draw(st.integers(1, offered))
     other = data.draw(st.integers(0, offered - keeps))
-    score = kernel_score(other, offered, keeps=False) - kernel_score(keeps, offered, keeps=True)
+    score = kernel_score(other, offered, within_request=False) - kernel_score(keeps, offered, within_request=True)
     assert score * offered // 1000 >= keeps, "the most that it can have against a process that has nothing"
 
 
-def test_the_kernel_compares_by_how_much_tasks_are_above_their_requests():
-    def badness(asked, has):
-        return has + kernel_score(asked, 10_000, keeps=False) * 10
+def test_oom_score_ranks_tasks_by_excess_over_request():
+    def badness(requested, has):
+        return has + kernel_score(requested, 10_000, within_request=False) * 10
 
     assert badness(100, 900) > badness(5000, 4900) > badness(5000, 3000)
 
 
-def test_with_little_left_the_greedy_may_not_grow_and_with_nothing_the_greediest_leaves():
+def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
     node = Node()
     node.run(2)
-    wild, wilder = node.run(1, limit_gib=8), node.run(1, limit_gib=8)
-    node.told()
-    caps = of(node.memory(0.9, **{str(wild): 2, str(wilder): 4}), CapMemory)
-    assert caps == [CapMemory(wild, 2 * GIB, True), CapMemory(wilder, 4 * GIB, True)]
-    assert [(kind, job) for kind, job, _ in node.told()] == [("task.squeezed", wild.job), ("task.squeezed", wilder.job)]
-    (stop,) = of(node.memory(0.1, **{str(wild): 2, str(wilder): 4.5}), StopContainer)
-    assert (stop.id, stop.grace_s) == (wilder, 0.0)
-    assert not of(node.memory(0.1, **{str(wild): 2}), StopContainer), "one at a time"
-    ended = node.give(ContainerEnded(wilder, Result(exit_code=137, signal=9)))
+    burstable, larger = node.run(1, limit_gib=8), node.run(1, limit_gib=8)
+    node.pop_notices()
+    caps = of_type(node.memory(0.9, **{str(burstable): 2, str(larger): 4}), CapMemory)
+    assert caps == [CapMemory(burstable, 2 * GIB, True), CapMemory(larger, 4 * GIB, True)]
+    assert [(kind, job) for kind, job, _ in node.pop_notices()] == [
+        ("task.squeezed", burstable.job),
+        ("task.squeezed", larger.job),
+    ]
+    (stop,) = of_type(node.memory(0.1, **{str(burstable): 2, str(larger): 4.5}), StopContainer)
+    assert (stop.id, stop.grace_s) == (larger, 0.0)
+    assert not of_type(node.memory(0.1, **{str(burstable): 2}), StopContainer), "one at a time"
+    ended = node.handle(ContainerEnded(larger, Result(exit_code=137, signal=9)))
     (result,) = [
-        item.result for each in of(ended, Send) for item in decode(each.message, 1 << 20) if isinstance(item, Ended)
+        item.result
+        for each in of_type(ended, Send)
+        for item in decode(each.message, 1 << 20)
+        if isinstance(item, Ended)
     ]
     assert result.oom_killed
     assert result.describe() == "out of memory: it had 4.5G and had asked for 1G when n9 had none left"
-    node.memory(5, **{str(wild): 2})
-    assert ("task.eased", wild.job) in [(kind, job) for kind, job, _ in node.told()]
+    node.memory(5, **{str(burstable): 2})
+    assert ("task.eased", burstable.job) in [(kind, job) for kind, job, _ in node.pop_notices()]
 
 
-def test_once_the_greedy_are_gone_a_node_that_was_short_promises_again():
+def test_node_admits_again_after_memory_hog_exits():
     node = Node(learn_memory=True)
     node.run(9)
-    wild = node.run(0.5, limit_gib=8)
+    burstable = node.run(0.5, limit_gib=8)
     free = node.machine.parts.executor.capacity
-    node.memory(0.1, **{str(wild): 1})
+    node.memory(0.1, **{str(burstable): 1})
     assert free.free.memory_bytes == 0
-    node.give(ContainerEnded(wild, Result(exit_code=137, signal=9)))
+    node.handle(ContainerEnded(burstable, Result(exit_code=137, signal=9)))
     node.measure()
     assert free.free.memory_bytes == 1 * GIB
 
 
-def test_who_keeps_to_his_request_leaves_only_where_more_was_promised_and_then_the_cheapest():
+def test_task_within_request_is_evicted_only_under_overcommit_cheapest_first():
     node = Node(memory_ratio_permille=2000)
     service = node.run(4, kind=JobKind.SERVICE)
     node.now = 1000.0
@@ -196,111 +208,117 @@ def test_who_keeps_to_his_request_leaves_only_where_more_was_promised_and_then_t
     young = node.run(4, cpu=1000, time_limit_s=9999)
     used = {str(service): 3.5, str(old): 3, str(young): 3.4}
     assert sorted(node.machine.guarded()) == sorted([service, old, young])
-    (freeze,) = of(node.memory(0.1, **used), FreezeContainer)
+    (freeze,) = of_type(node.memory(0.1, **used), FreezeContainer)
     assert freeze.id == old, "the only one that may be frozen: the other has a time limit"
-    node.give(ContainerFrozen(old))
-    (stop,) = of(node.memory(0.1, **used), StopContainer)
+    node.handle(ContainerFrozen(old))
+    (stop,) = of_type(node.memory(0.1, **used), StopContainer)
     assert stop.id == young
-    ended = node.give(ContainerEnded(young, Result(exit_code=143, signal=15)))
-    (result,) = [i.result for a in of(ended, Send) for i in decode(a.message, 1 << 20) if isinstance(i, Ended)]
+    ended = node.handle(ContainerEnded(young, Result(exit_code=143, signal=15)))
+    (result,) = [i.result for a in of_type(ended, Send) for i in decode(a.message, 1 << 20) if isinstance(i, Ended)]
     assert result.unfit, "no fault of the job's, so it costs no attempt"
     assert "n9 had promised more memory than it has" in result.describe()
 
 
-def test_nobody_stands_still_for_good_where_memory_stays_scarce():
+def test_task_is_not_frozen_indefinitely_under_memory_pressure():
     node = Node(memory_ratio_permille=2000)
     stays = node.run(4, on_lost=OnLost.FAIL)
     used = {str(stays): 1, **{str(node.run(4, kind=JobKind.SERVICE)): 3.9 for _ in range(2)}}
-    assert [each.id for each in of(node.memory(0.1, **used), FreezeContainer)] == [stays]
-    node.give(ContainerFrozen(stays))
+    assert [each.id for each in of_type(node.memory(0.1, **used), FreezeContainer)] == [stays]
+    node.handle(ContainerFrozen(stays))
     node.now = 29.0
-    assert not of(node.memory(0.5, **used), ThawContainer), "others may leave meanwhile"
+    assert not of_type(node.memory(0.5, **used), ThawContainer), "others may leave meanwhile"
     node.now = 30.0
-    assert of(node.give(Timer()), ThawContainer) == [ThawContainer(stays)]
-    node.give(ContainerThawed(stays))
-    assert not of(node.memory(0.1, **used), FreezeContainer), "once in a time of need"
+    assert of_type(node.handle(Timer()), ThawContainer) == [ThawContainer(stays)]
+    node.handle(ContainerThawed(stays))
+    assert not of_type(node.memory(0.1, **used), FreezeContainer), "once in a time of need"
 
 
-def test_without_overcommit_nobody_leaves_for_what_others_on_the_host_take():
+def test_host_memory_use_evicts_no_task_without_overcommit():
     node = Node()
     calm = node.run(4)
-    assert not of(node.memory(0.0, **{str(calm): 4}), StopContainer | FreezeContainer)
+    assert not of_type(node.memory(0.0, **{str(calm): 4}), StopContainer | FreezeContainer)
 
 
-def test_too_little_cpu_squeezes_then_freezes_and_ends_when_all_is_well():
+def test_cpu_pressure_throttles_then_freezes_and_recovers():
     node = Node(learn_cpu=True)
     ids = [node.run(0.1, cpu=1000) for _ in range(4)]
     uses = [(ids[0], 1500), *((id_, 900) for id_ in ids[1:])]
-    assert not of(node.cpu(*uses), WeighContainer), "what is wanted beyond the request is nobody's loss"
+    assert not of_type(node.cpu(*uses), SetCpuWeight), "what is wanted beyond the request is nobody's loss"
     node.cores = 2  # the host has lost some
-    assert of(node.cpu(*uses), WeighContainer) == [WeighContainer(ids[0], 100)]
+    assert of_type(node.cpu(*uses), SetCpuWeight) == [SetCpuWeight(ids[0], 100)]
     assert node.machine.parts.executor.reporter.report().free.cpu_milli <= 0, "nothing new is promised"
-    (frozen,) = of(node.cpu(*uses, times=4), FreezeContainer)
+    (frozen,) = of_type(node.cpu(*uses, times=4), FreezeContainer)
     assert frozen.id == ids[0], "the hungriest first"
-    node.give(ContainerFrozen(frozen.id))
+    node.handle(ContainerFrozen(frozen.id))
     node.cores = 4
     calm = node.cpu(*uses[1:], times=2)
-    assert of(calm, WeighContainer) == [WeighContainer(ids[0], 1000)]
-    assert of(calm, ThawContainer) == [ThawContainer(ids[0])]
-    assert [kind for kind, _, _ in node.told()] == ["task.squeezed", "task.eased"]
+    assert of_type(calm, SetCpuWeight) == [SetCpuWeight(ids[0], 1000)]
+    assert of_type(calm, ThawContainer) == [ThawContainer(ids[0])]
+    assert [kind for kind, _, _ in node.pop_notices()] == ["task.squeezed", "task.eased"]
 
 
-def test_who_used_idle_cores_is_not_kept_below_his_request_for_it():
+def test_task_that_used_idle_cores_is_not_throttled_below_request():
     node = Node(learn_cpu=True)
     ids = [node.run(0.1, cpu=1000, time_limit_s=9999) for _ in range(4)]
     node.cores = 2
     idle = [(ids[0], 1500), *((id_, 800) for id_ in ids[1:])]
-    assert of(node.cpu(*idle), WeighContainer) == [WeighContainer(ids[0], 100)]
+    assert of_type(node.cpu(*idle), SetCpuWeight) == [SetCpuWeight(ids[0], 100)]
     busy = [(ids[0], 60), *((id_, 980) for id_ in ids[1:])]
-    assert of(node.cpu(*busy), WeighContainer) == [WeighContainer(ids[0], 1000)]
-    assert not of(node.cpu(*((id_, 700) for id_ in ids)), WeighContainer)
+    assert of_type(node.cpu(*busy), SetCpuWeight) == [SetCpuWeight(ids[0], 1000)]
+    assert not of_type(node.cpu(*((id_, 700) for id_ in ids)), SetCpuWeight)
 
 
-def test_a_task_that_can_not_be_frozen_is_stopped_where_cpu_stays_short():
+def test_unfreezable_task_is_stopped_under_sustained_cpu_pressure():
     node = Node(learn_cpu=True)
     ids = [node.run(0.1, cpu=1000, time_limit_s=9999) for _ in range(4)]
     node.cores = 2
     uses = [(id_, 900) for id_ in ids]
-    assert not of(node.cpu(*uses, times=20), StopContainer)
-    (stop,) = of(node.cpu(*uses), StopContainer)
+    assert not of_type(node.cpu(*uses, times=20), StopContainer)
+    (stop,) = of_type(node.cpu(*uses), StopContainer)
     assert "n9 had promised more CPU than it has" in stop.why
 
 
 @pytest.mark.parametrize("learns", [True, False])
-def test_a_fixed_ratio_for_cpu_is_the_operators_wish(learns):
+def test_fixed_cpu_ratio_throttles_only_with_learning_enabled(learns):
     node = Node(learn_cpu=learns, cpu_ratio_permille=4000)
     id_ = node.run(0.1, cpu=3000)
     node.cores = 2
-    assert bool(of(node.cpu((id_, 3500)), WeighContainer)) is learns
+    assert bool(of_type(node.cpu((id_, 3500)), SetCpuWeight)) is learns
 
 
-def test_every_event_has_its_place_in_the_table() -> None:
+def test_every_event_type_has_a_handler() -> None:
     machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     kinds = [*Event.__subclasses__(), *ContainerEvent.__subclasses__(), *ServiceEvent.__subclasses__()]
     assert set(machine._events) == {*kinds} - {ContainerEvent, ServiceEvent}
 
 
-def test_who_fills_the_disk_is_ended_and_nobody_who_keeps_to_what_he_asked_for():
+def test_full_disk_stops_only_tasks_that_exceed_their_request():
     node = Node()
-    node.give(ResourcesMeasured(HAS, HAS, Resources(), (("files", "scratch"),)))
-    calm, asked = node.run(), node.run(files=Files(scratch=Scratch(target="/s", size_bytes=50 * GIB)))
+    node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), (("files", "scratch"),)))
+    calm, requested = node.run(), node.run(files=Files(scratch=Scratch(target="/s", size_bytes=50 * GIB)))
     hog, next_ = node.run(), node.run()
-    sizes = {calm: GIB // 2, asked: 50 * GIB, hog: 9 * GIB, next_: 2 * GIB}
+    sizes = {calm: GIB // 2, requested: 50 * GIB, hog: 9 * GIB, next_: 2 * GIB}
 
     def measured(**changes):
-        return node.give(DiskMeasured(GIB // 2, GIB, tuple(sizes.items()), **changes))
+        return node.handle(DiskMeasured(GIB // 2, GIB, tuple(sizes.items()), **changes))
 
-    (stop,) = of(measured(), StopContainer)
+    (stop,) = of_type(measured(), StopContainer)
     assert (stop.id, stop.grace_s) == (hog, 0.0)
     assert "wrote 9G more than it asked for to the disk of n9, which has 512M left" in stop.why
-    assert not of(measured(), StopContainer), "what it has will be free soon"
-    ended = node.give(ContainerEnded(hog, Result(exit_code=137, signal=9, started_unix_s=1.0)))
-    (result,) = [item.result for send in of(ended, Send) for item in decode(send.message) if isinstance(item, Ended)]
+    assert not of_type(measured(), StopContainer), "what it has will be free soon"
+    ended = node.handle(ContainerEnded(hog, Result(exit_code=137, signal=9, started_unix_s=1.0)))
+    (result,) = [
+        item.result for send in of_type(ended, Send) for item in decode(send.message) if isinstance(item, Ended)
+    ]
     assert (result.failed, result.describe()) == (True, f"unhealthy: {stop.why}")
-    assert of(measured(), RemoveContainer) == [RemoveContainer(hog)], "although its home has not acknowledged its end"
+    assert of_type(measured(), RemoveContainer) == [RemoveContainer(hog)], (
+        "although its home has not acknowledged its end"
+    )
     del sizes[hog]
-    assert [each.id for each in of(measured(), StopContainer)] == [next_]
+    assert [each.id for each in of_type(measured(), StopContainer)] == [next_]
     del sizes[next_]
-    assert not of(measured(), StopContainer), "others fill the disk"
-    (stop,) = of(node.give(DiskMeasured(10, 1000, ((calm, 999), (asked, 1000)), of_files=True)), StopContainer)
-    assert (stop.id, "wrote 1000 files" in stop.why) == (asked, True)
+    assert not of_type(measured(), StopContainer), "others fill the disk"
+    (stop,) = of_type(
+        node.handle(DiskMeasured(10, 1000, ((calm, 999), (requested, 1000)), counts_files=True)), StopContainer
+    )
+    assert (stop.id, "wrote 1000 files" in stop.why) == (requested, True)

@@ -14,12 +14,21 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from node.base.notation.task_ranges import parse_ranges
 from scheduler.core.records import JOBS, TASKS
 from scheduler.model.actions import Put
-from scheduler.model.errors import InvalidSpec, NotPossible, UnknownJob
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, UnknownJob
 from scheduler.model.events import CancelJob, GossipReceived, HoldJob, ReleaseJob, RequeueJob
-from scheduler.model.gossip import Leads, encode_gossip
+from scheduler.model.gossip import LeaderStatus, encode_gossip
 from scheduler.model.job import ArrayRange, JobRecord, State
 from scheduler.model.messages import Ended, PlaceTasks, Started
-from scheduler.model.ranges import NumbersIn, Ranges, common, has, joined, places, size, without
+from scheduler.model.ranges import (
+    Ranges,
+    RangeSequence,
+    intersect_ranges,
+    positions_in,
+    ranges_contain,
+    size,
+    subtract_ranges,
+    union_ranges,
+)
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from tests.scheduler.home.test_home_properties import SPEC, Dispatcher
@@ -27,7 +36,7 @@ from tests.scheduler.home.test_home_properties import SPEC, Dispatcher
 pytestmark = pytest.mark.slow
 
 RANGES = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 8)), max_size=8).map(
-    lambda pairs: joined((first, first + more) for first, more in pairs)
+    lambda pairs: union_ranges((first, first + more) for first, more in pairs)
 )
 COUNT = 12
 
@@ -37,36 +46,36 @@ def numbers(ranges: Ranges) -> set[int]:
 
 
 @given(RANGES, RANGES)
-def test_ranges_are_sets(one, other):
-    assert numbers(joined(one, other)) == numbers(one) | numbers(other)
-    assert numbers(without(one, other)) == numbers(one) - numbers(other)
-    assert numbers(common(one, other)) == numbers(one) & numbers(other)
+def test_range_operations_match_set_operations(one, other):
+    assert numbers(union_ranges(one, other)) == numbers(one) | numbers(other)
+    assert numbers(subtract_ranges(one, other)) == numbers(one) - numbers(other)
+    assert numbers(intersect_ranges(one, other)) == numbers(one) & numbers(other)
     assert size(one) == len(numbers(one))
-    assert [number for number in range(60) if has(one, number)] == sorted(numbers(one))
-    for ranges in (joined(one, other), without(one, other), common(one, other)):
+    assert [number for number in range(60) if ranges_contain(one, number)] == sorted(numbers(one))
+    for ranges in (union_ranges(one, other), subtract_ranges(one, other), intersect_ranges(one, other)):
         assert all(last + 1 < first for (_, last), (first, _) in pairwise(ranges))
 
 
 @given(RANGES.filter(bool), RANGES)
-def test_the_numbers_of_ranges_are_a_sequence(ranges, chosen):
-    sequence, plain = NumbersIn(ranges), sorted(numbers(ranges))
+def test_numbers_in_ranges_behave_as_sequence(ranges, chosen):
+    sequence, plain = RangeSequence(ranges), sorted(numbers(ranges))
     assert (list(sequence), len(sequence), sequence[-1], sequence[1:4]) == (plain, len(plain), plain[-1], plain[1:4])
     assert [sequence[place] for place in range(len(sequence))] == plain
     assert [sequence.index(number) for number in plain] == list(range(len(plain)))
-    assert {plain[place] for place in numbers(places(sequence, chosen))} == numbers(ranges) & numbers(chosen)
+    assert {plain[place] for place in numbers(positions_in(sequence, chosen))} == numbers(ranges) & numbers(chosen)
     with pytest.raises(ValueError, match="is not in"):
         sequence.index(99)
 
 
-class Parts(RuleBasedStateMachine):
+class ArrayControlMachine(RuleBasedStateMachine):
     """An array whose tasks are steered one by one, and a plain set for each thing that can be true of a task."""
 
     def __init__(self) -> None:
         super().__init__()
         self.home = Dispatcher()
-        self.home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 1))))
+        self.home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 1))))
         self.indices = random.Random(COUNT).sample(range(40), COUNT)
-        listed = joined((index, index) for index in self.indices)
+        listed = union_ranges((index, index) for index in self.indices)
         self.job = self.home.submit(array=ArrayRange(listed[0][0], listed[-1][1], 1, 0, listed), attempts_max=1000)
         self.held: set[int] = set()
         self.cancelled: set[int] = set()
@@ -79,15 +88,15 @@ class Parts(RuleBasedStateMachine):
     def live(self) -> list[int]:
         return [index for index in sorted(self.indices) if self.task(index).node and not self.task(index).state.final]
 
-    def steer(self, kind: type, chosen: Ranges) -> bool:
+    def send_command(self, kind: type, chosen: Ranges) -> bool:
         known = bool(numbers(chosen) & set(self.indices))
         event = kind(self.job, 0.0, chosen) if kind is CancelJob else kind(self.job, tasks=chosen)
         try:
-            self.home.give(event)
+            self.home.handle(event)
         except UnknownJob:
             assert not known
             return False
-        except NotPossible:
+        except OperationNotAllowed:
             assert kind is not CancelJob
             return False
         assert known
@@ -95,17 +104,17 @@ class Parts(RuleBasedStateMachine):
 
     @rule(chosen=RANGES.filter(bool))
     def cancel(self, chosen):
-        if self.steer(CancelJob, chosen):
+        if self.send_command(CancelJob, chosen):
             self.cancelled |= numbers(chosen) & set(self.indices) - self.done
 
     @rule(chosen=RANGES.filter(bool))
     def hold(self, chosen):
-        if self.steer(HoldJob, chosen):
+        if self.send_command(HoldJob, chosen):
             self.held |= numbers(chosen)
 
     @rule(chosen=RANGES.filter(bool))
     def release(self, chosen):
-        if self.steer(ReleaseJob, chosen):
+        if self.send_command(ReleaseJob, chosen):
             self.held -= numbers(chosen)
 
     @rule()
@@ -113,41 +122,41 @@ class Parts(RuleBasedStateMachine):
         one = min(self.indices)
         if self.home.machine.job_state(self.job).final:
             return
-        self.home.give(HoldJob(self.job))
-        self.home.give(ReleaseJob(self.job, tasks=((one, one),)))
+        self.home.handle(HoldJob(self.job))
+        self.home.handle(ReleaseJob(self.job, tasks=((one, one),)))
         self.held = set(self.indices) - {one}
 
     @rule(chosen=RANGES.filter(bool))
     def requeue(self, chosen):
-        meant = [index for index in self.live() if index in numbers(chosen)]
-        if self.steer(RequeueJob, chosen):
-            for index in meant:
+        selected = [index for index in self.live() if index in numbers(chosen)]
+        if self.send_command(RequeueJob, chosen):
+            for index in selected:
                 task = self.task(index)
                 id_ = AllocationId(self.job, index, task.attempt)
-                self.home.hear(task.node, Ended(id_, Result(exit_code=143, stopped=True)))
+                self.home.receive(task.node, Ended(id_, Result(exit_code=143, stopped=True)))
 
     @rule(count=st.integers(1, 3))
     def place(self, count):
         """The leader orders more: only tasks that are free to start may be tried."""
         before, self.go = set(self.live()), self.go + 1
-        self.home.hear("n1", PlaceTasks(1001, self.go, self.job, "n2", count))
+        self.home.receive("n1", PlaceTasks(1001, self.go, self.job, "n2", count))
         for index in set(self.live()) - before:
             assert index not in self.held | self.cancelled | self.done
             task = self.task(index)
-            self.home.hear(task.node, Started(AllocationId(self.job, index, task.attempt)))
+            self.home.receive(task.node, Started(AllocationId(self.job, index, task.attempt)))
 
     @precondition(lambda self: self.live())
     @rule(data=st.data())
     def end(self, data):
         index = data.draw(st.sampled_from(self.live()))
         task = self.task(index)
-        self.home.hear(task.node, Ended(AllocationId(self.job, index, task.attempt), Result(exit_code=0)))
+        self.home.receive(task.node, Ended(AllocationId(self.job, index, task.attempt), Result(exit_code=0)))
         self.done.add(index)
 
     @rule()
     def crash(self):
         self.home.boot()
-        self.home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 1))))
+        self.home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 1))))
 
     @invariant()
     def what_is_told_is_what_was_asked_for(self):
@@ -177,16 +186,16 @@ class Parts(RuleBasedStateMachine):
         assert job.waiting == len(set(self.indices) - self.cancelled - self.done - set(self.live()))
 
 
-Parts.TestCase.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
-TestParts = Parts.TestCase
+ArrayControlMachine.TestCase.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
+TestParts = ArrayControlMachine.TestCase
 
 
-def test_a_million_tasks_are_held_and_cancelled_in_one_row():
+def test_holding_and_cancelling_million_tasks_writes_one_row():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 5))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 5))))
     job = home.submit(array=ArrayRange(0, 999_999))
     for event in (HoldJob(job, tasks=((10, 900_000),)), CancelJob(job, 0.0, ((5, 500_000), (700_000, 999_999)))):
-        rows = [change for change in home.give(event).changes if isinstance(change, Put)]
+        rows = [change for change in home.handle(event).changes if isinstance(change, Put)]
         assert [(row.table, len(row.value) < 500) for row in rows] == [(JOBS, True)]
     assert not home.disk[TASKS]
     (summary,) = home.machine.jobs()
@@ -194,7 +203,7 @@ def test_a_million_tasks_are_held_and_cancelled_in_one_row():
     assert summary.untried == {"waiting": "0-4", "held": "500001-699999", "cancelled": "5-500000,700000-999999"}
 
 
-def test_a_record_of_the_first_release_is_read_and_reads_ours():
+def test_array_record_is_compatible_with_first_release():
     record = JobRecord(1, "ana", msgspec.structs.replace(SPEC, array=LISTED), 0.0)
     rows = msgspec.msgpack.decode(msgspec.msgpack.encode(record))
     assert rows["spec"]["array"][:4] == [1, 7, 1, 2]
@@ -205,33 +214,33 @@ def test_a_record_of_the_first_release_is_read_and_reads_ours():
     assert (list(old.spec.indices()), list(record.spec.indices())) == ([1, 2, 3, 4, 5, 6, 7], [1, 2, 3, 7])
 
 
-def test_an_operators_hold_of_a_task_is_for_operators_to_undo():
+def test_only_operator_can_release_operator_hold_on_task():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 5))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 5))))
     job = home.submit(array=ArrayRange(0, 9))
-    home.give(HoldJob(job, True, ((3, 4),)))
-    home.give(HoldJob(job, False, ((4, 6),)))
+    home.handle(HoldJob(job, True, ((3, 4),)))
+    home.handle(HoldJob(job, False, ((4, 6),)))
     for part in ((), ((4, 4),)):
-        with pytest.raises(NotPossible, match="operator"):
-            home.give(ReleaseJob(job, False, part))
-    home.give(ReleaseJob(job, False, ((5, 9),)))
-    home.give(ReleaseJob(job, True, ((3, 3),)))
+        with pytest.raises(OperationNotAllowed, match="operator"):
+            home.handle(ReleaseJob(job, False, part))
+    home.handle(ReleaseJob(job, False, ((5, 9),)))
+    home.handle(ReleaseJob(job, True, ((3, 3),)))
     assert home.machine.jobs()[0].untried == {"waiting": "0-3,5-9", "held": "4"}
-    home.give(ReleaseJob(job, True))
+    home.handle(ReleaseJob(job, True))
     assert home.machine.jobs()[0].untried == {"waiting": "0-9"}
 
 
-def test_a_gangs_tasks_are_not_steered_one_by_one():
+def test_gang_tasks_cannot_be_cancelled_individually():
     home = Dispatcher()
     job = home.submit(gang=Gang(2))
-    with pytest.raises(NotPossible, match="gang"):
-        home.give(CancelJob(job, 0.0, ((0, 0),)))
-    home.give(CancelJob(job, 0.0, ((0, 1),)))
+    with pytest.raises(OperationNotAllowed, match="gang"):
+        home.handle(CancelJob(job, 0.0, ((0, 0),)))
+    home.handle(CancelJob(job, 0.0, ((0, 1),)))
     assert home.machine.job_state(job) is State.CANCELLED
 
 
 @pytest.mark.parametrize("listed", [((7, 7), (1, 3)), ((1, 3), (4, 7)), ((1, 3), (9, 9)), ((2, 3), (7, 7))])
-def test_a_list_that_is_not_in_order_is_refused(listed):
+def test_malformed_index_list_is_rejected(listed):
     with pytest.raises(InvalidSpec, match="array"):
         Dispatcher().submit(array=ArrayRange(1, 7, 1, 0, listed))
 

@@ -10,52 +10,55 @@ from scheduler.model.job import ArrayRange, JobKind, State
 from scheduler.model.messages import Ended, Gone, PlaceTasks, Started
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.task import ATTEMPTS_KEPT, Result, TaskRecord
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, Result, TaskRecord
 from tests.scheduler.home.test_home_properties import CAPACITY, NODES, Dispatcher
 
 
-def failed(at_unix_s: float = 2.0, **facts: object) -> Result:
-    return Result(**{"exit_code": 1, "started_unix_s": 1.0, "ended_unix_s": at_unix_s, "last_lines": "FATAL", **facts})
+def failed(at_unix_s: float = 2.0, **fields: object) -> Result:
+    return Result(**{"exit_code": 1, "started_unix_s": 1.0, "ended_unix_s": at_unix_s, "last_lines": "FATAL", **fields})
 
 
-def ends(home: Dispatcher, job: int, result: Result) -> None:
+def finish_attempt(home: Dispatcher, job: int, result: Result) -> None:
     """The newest attempt starts and ends so; after the pause the leader has a place for the next one."""
-    node, id_ = home.asked()[-1]
-    home.hear(node, Started(id_))
-    home.hear(node, Ended(id_, result))
+    node, id_ = home.requested_attempts()[-1]
+    home.receive(node, Started(id_))
+    home.receive(node, Ended(id_, result))
     home.wait(3.0)
     place(home, job)
 
 
 def place(home: Dispatcher, job: int) -> None:
-    home.hear("n1", PlaceTasks(1001, len(home.asked()), job, "n2", 1))
+    home.receive("n1", PlaceTasks(1001, len(home.requested_attempts()), job, "n2", 1))
 
 
-def test_the_last_attempts_of_a_service_that_crashes_are_remembered_across_restarts():
+def test_recent_attempts_of_crashing_service_survive_home_restart():
     home = Dispatcher()
     job = home.submit(kind=JobKind.SERVICE)
-    for number in range(ATTEMPTS_KEPT + 2):
-        ends(home, job, failed(10.0 + number))
+    for number in range(ATTEMPT_HISTORY_MAX + 2):
+        finish_attempt(home, job, failed(10.0 + number))
     for _ in range(2):
         view = home.machine.job(job)
         previous = view.tasks[0].previous
-        assert [each.attempt for each in previous] == list(range(3, 3 + ATTEMPTS_KEPT))
-        assert previous[-1].result == failed(10.0 + ATTEMPTS_KEPT + 1)
+        assert [each.attempt for each in previous] == list(range(3, 3 + ATTEMPT_HISTORY_MAX))
+        assert previous[-1].result == failed(10.0 + ATTEMPT_HISTORY_MAX + 1)
         assert view.last_failure == home.machine.explain(job).last_failure
-        assert (view.last_failure.attempt, view.last_failure.unix_s) == (ATTEMPTS_KEPT + 2, 10.0 + ATTEMPTS_KEPT + 1)
+        assert (view.last_failure.attempt, view.last_failure.unix_s) == (
+            ATTEMPT_HISTORY_MAX + 2,
+            10.0 + ATTEMPT_HISTORY_MAX + 1,
+        )
         assert view.last_failure.result.last_lines == "FATAL"
         home.boot()
 
 
-def test_while_a_service_pauses_no_node_is_blamed():
+def test_restart_backoff_is_not_reported_as_lack_of_capacity():
     home = Dispatcher(restart_s=30.0, restart_max_s=60.0)
     job = home.submit(kind=JobKind.SERVICE, request=Resources(900, 1 << 20))
-    node, id_ = home.asked()[-1]
+    node, id_ = home.requested_attempts()[-1]
     home.submit(request=Resources(900, 1 << 20))
-    home.hear(node, Ended(id_, failed()))
+    home.receive(node, Ended(id_, failed()))
     for node in NODES:
         report = Report(node, int(node[1:]), 1, 10, CAPACITY, CAPACITY, committed=CAPACITY)
-        home.give(GossipReceived(node, "report", encode_gossip(report)))
+        home.handle(GossipReceived(node, "report", encode_gossip(report)))
     explained = home.machine.explain(job)
     assert explained.summary == "1 task waiting: a pause before the next attempt"
     assert (explained.short, [each.kind for each in explained.blocks]) == ((), ["pause"])
@@ -63,16 +66,16 @@ def test_while_a_service_pauses_no_node_is_blamed():
     assert "cpu is short on 2 of 3 nodes" in home.machine.explain(job).summary
 
 
-def test_a_cancelled_task_keeps_its_times_and_its_use():
+def test_cancelled_task_keeps_timestamps_and_usage():
     home = Dispatcher()
     job = home.submit()
-    node, id_ = home.asked()[-1]
-    home.hear(node, Started(id_))
-    home.give(CancelJob(job, home.now))
+    node, id_ = home.requested_attempts()[-1]
+    home.receive(node, Started(id_))
+    home.handle(CancelJob(job, home.now))
     assert home.machine.job(job).tasks[0].result is None
     stopped = Result(143, 15, started_unix_s=1.0, ended_unix_s=9.0, memory_peak_bytes=5, cpu_ns=7 * 10**9, stopped=True)
     for _ in range(2):  # a node repeats it until it is taken
-        home.hear(node, Ended(id_, stopped))
+        home.receive(node, Ended(id_, stopped))
     home.boot()
     task = home.machine.job(job).tasks[0]
     assert (task.state, task.reason, task.result) == (State.CANCELLED, "cancelled", stopped)
@@ -81,31 +84,31 @@ def test_a_cancelled_task_keeps_its_times_and_its_use():
     assert (ended.ended_unix_s, ended.memory_peak_bytes) == (9.0, 5)
 
 
-def test_what_went_well_in_the_end_has_no_last_failure():
+def test_succeeded_job_has_no_last_failure():
     home = Dispatcher()
     job = home.submit()
-    node, id_ = home.asked()[-1]
-    home.hear(node, Started(id_))
-    home.hear(node, Gone((id_,)))
+    node, id_ = home.requested_attempts()[-1]
+    home.receive(node, Started(id_))
+    home.receive(node, Gone((id_,)))
     lost = home.machine.job(job).last_failure
     assert (lost.attempt, lost.node, lost.reason, lost.result) == (1, node, f"{node} no longer has it", None)
     place(home, job)
-    ends(home, job, Result(exit_code=0))
+    finish_attempt(home, job, Result(exit_code=0))
     assert home.machine.job(job).state is State.SUCCEEDED
     assert home.machine.job(job).last_failure is None
 
 
-def test_of_very_many_failures_not_all_keep_their_words():
+def test_output_is_stored_for_limited_number_of_failed_tasks():
     home = Dispatcher()
     job = home.submit(array=ArrayRange(0, 299), request=Resources(1, 1 << 20))
-    for node, id_ in list(home.asked()):
-        home.hear(node, Ended(id_, failed(float(id_.index))))
+    for node, id_ in list(home.requested_attempts()):
+        home.receive(node, Ended(id_, failed(float(id_.index))))
     view = home.machine.job(job)
     quoted = [task for task in view.tasks if task.result and task.result.last_lines]
     assert len(quoted) == 100
     assert view.last_failure.result.last_lines == "FATAL"
 
 
-def test_a_task_record_without_former_attempts_is_read():
+def test_task_record_without_previous_attempts_decodes():
     old = msgspec.msgpack.encode({"state": "failed", "attempt": 2, "node": "n1", "result": {"exit_code": 1}})
     assert msgspec.msgpack.decode(old, type=TaskRecord).previous == ()

@@ -19,31 +19,31 @@ LARGE_SCRIPT = replace_spec(argv=(), script=Script(text="#!/bin/sh\n" + "#" * SE
 
 
 def submit(home: Dispatcher, owner: str, spec=SPEC) -> int:
-    job = home.give(SubmitJob(owner, spec, home.now)).answer
+    job = home.handle(SubmitJob(owner, spec, home.now)).answer
     assert isinstance(job, int)
     return job
 
 
 def fill(home: Dispatcher, owner: str, spec) -> list[int]:
     """Submit until the owner is refused."""
-    taken = []
+    accepted = []
     for _ in range(1_000):
         try:
-            taken.append(submit(home, owner, spec))
+            accepted.append(submit(home, owner, spec))
         except OwnerOverloaded:
-            return taken
+            return accepted
     raise AssertionError("never refused")
 
 
-def steps(home: Dispatcher, event: object) -> int:
+def count_calls(home: Dispatcher, event: object) -> int:
     """How many functions are called for an event."""
     count = 0
 
-    def see(_frame: FrameType, what: str, _value: object) -> None:
+    def on_profile_event(_frame: FrameType, kind: str, _value: object) -> None:
         nonlocal count
-        count += what == "call"
+        count += kind == "call"
 
-    sys.setprofile(see)
+    sys.setprofile(on_profile_event)
     try:
         home.machine.handle(home.now, event)
     finally:
@@ -52,19 +52,19 @@ def steps(home: Dispatcher, event: object) -> int:
 
 
 @pytest.mark.parametrize("spec", [SPEC, LARGE_SCRIPT], ids=["plain", "script"])
-def test_a_submission_takes_no_more_steps_however_many_jobs_wait(spec) -> None:
+def test_submission_cost_is_independent_of_backlog_size(spec) -> None:
     home = Dispatcher()
-    home.give(SetSetting("user/*", User(jobs_max=10_000), home.now))
+    home.handle(SetSetting("user/*", User(jobs_max=10_000), home.now))
     taken = []
     for count in (20, 400):
         while len(home.machine.jobs()) < count:
             submit(home, "ana")
-        taken.append(min(steps(home, SubmitJob("ana", spec, home.now)) for _ in range(3)))
+        taken.append(min(count_calls(home, SubmitJob("ana", spec, home.now)) for _ in range(3)))
     assert taken[1] < taken[0] + 50
 
 
 @pytest.mark.parametrize(("bounds", "spec"), [({"jobs_max": 100}, SPEC), ({"jobs_bytes_max": 1 << 20}, BIG)])
-def test_who_submits_without_end_is_refused_by_name_and_others_are_not(bounds: dict[str, int], spec) -> None:
+def test_backlog_limit_rejects_only_the_flooding_user(bounds: dict[str, int], spec) -> None:
     home = Dispatcher(**bounds)
     mine = fill(home, "greedy", spec)
     with pytest.raises(OwnerOverloaded, match="greedy"):
@@ -73,28 +73,28 @@ def test_who_submits_without_end_is_refused_by_name_and_others_are_not(bounds: d
     for _ in range(5):
         submit(home, "modest", spec)
     for job in mine[:20]:
-        home.give(CancelJob(job, 0.0))
+        home.handle(CancelJob(job, 0.0))
     submit(home, "greedy", spec)
 
 
-def test_whoever_ends_many_jobs_pushes_out_his_own_history_and_not_that_of_others() -> None:
+def test_user_with_many_finished_jobs_evicts_only_own_history() -> None:
     home = Dispatcher(history_jobs=20)
-    kept = [submit(home, "modest") for _ in range(5)]
-    for job in kept:
-        home.give(CancelJob(job, 0.0))
+    modest_jobs = [submit(home, "modest") for _ in range(5)]
+    for job in modest_jobs:
+        home.handle(CancelJob(job, 0.0))
     many = [submit(home, "greedy") for _ in range(60)]
     for job in many:
-        home.give(CancelJob(job, 0.0))
+        home.handle(CancelJob(job, 0.0))
     home.wait(1.0)
-    assert sorted(job.id for job in home.machine.jobs()) == sorted([*kept, *many[-15:]])
+    assert sorted(job.id for job in home.machine.jobs()) == sorted([*modest_jobs, *many[-15:]])
     assert len(home.disk["jobs"]) == 20
 
 
-def test_what_a_restarted_home_has_taken_on_is_the_same() -> None:
+def test_backlog_accounting_survives_home_restart() -> None:
     home = Dispatcher(jobs_bytes_max=1 << 20)
     last = fill(home, "greedy", BIG)[-1]
     home.boot()
     with pytest.raises(OwnerOverloaded):
         submit(home, "greedy", BIG)
-    home.give(CancelJob(last, 0.0))
+    home.handle(CancelJob(last, 0.0))
     submit(home, "greedy", BIG)

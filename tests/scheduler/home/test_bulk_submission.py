@@ -18,87 +18,87 @@ from scheduler.model.settings import User
 
 MIB = 1 << 20
 SPEC = JobSpec("job", ("true",), Resources(100, MIB))
-ROOM = Resources(1000, 1 << 30)
+CAPACITY = Resources(1000, 1 << 30)
 
 
 def home(**config: object) -> Scheduler:
     """Return a node alone, which leads, runs tasks and takes jobs."""
     machine = Scheduler(SchedulerConfig(**config), "n1", 1, 1, 0)
     machine.restore(0.0, 0.0, {table: {} for table in TABLES})
-    machine.handle(0.0, ResourcesMeasured(ROOM, ROOM, Resources()))
+    machine.handle(0.0, ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
     for second in range(1, 20):
         machine.handle(float(second), Timer())
     return machine
 
 
-def wanting(cpu_milli: int) -> JobSpec:
+def spec_with_cpu(cpu_milli: int) -> JobSpec:
     return msgspec.structs.replace(SPEC, request=Resources(cpu_milli, MIB))
 
 
-def give(machine: Scheduler, specs: list[JobSpec], keys: tuple[str, ...] = ()) -> Outcome:
-    jobs = [SubmitJob("ann", spec, 20.0, keys[place] if keys else "") for place, spec in enumerate(specs)]
+def submit_list(machine: Scheduler, specs: list[JobSpec], keys: tuple[str, ...] = ()) -> Outcome:
+    jobs = [SubmitJob("ann", spec, 20.0, keys[index] if keys else "") for index, spec in enumerate(specs)]
     return machine.handle(20.0, SubmitJobs(tuple(jobs), 20.0))
 
 
-def places(machine: Scheduler) -> list[str]:
+def placed_nodes(machine: Scheduler) -> list[str]:
     """Return by job where its task is, "" for nowhere."""
     return [machine.job(job.id).tasks[0].node for job in machine.jobs()]
 
 
-def test_a_list_is_durable_in_one_outcome():
-    outcome = give(home(), [wanting(1)] * 100)
+def test_job_list_is_persisted_in_one_outcome():
+    outcome = submit_list(home(), [spec_with_cpu(1)] * 100)
     rows = [change.table for change in outcome.changes if isinstance(change, Put)]
     assert rows.count("jobs") == 100
     assert outcome.answer == [1001 + 1000 * number for number in range(100)]
 
 
 @given(st.lists(st.integers(1, 600), min_size=1, max_size=12))
-def test_a_list_is_placed_as_if_its_jobs_came_one_by_one(amounts):
+def test_job_list_is_placed_like_individual_submissions(amounts):
     together, one_by_one = home(), home()
-    give(together, [wanting(amount) for amount in amounts])
+    submit_list(together, [spec_with_cpu(amount) for amount in amounts])
     for amount in amounts:
-        one_by_one.handle(20.0, SubmitJob("ann", wanting(amount), 20.0))
-    assert places(together) == places(one_by_one)
+        one_by_one.handle(20.0, SubmitJob("ann", spec_with_cpu(amount), 20.0))
+    assert placed_nodes(together) == placed_nodes(one_by_one)
 
 
-def test_the_small_ones_of_a_list_do_not_slip_past_a_large_one():
+def test_small_job_in_list_does_not_overtake_large_job():
     machine = home()
-    give(machine, [wanting(600), wanting(600), wanting(1)])
-    assert places(machine) == ["n1", "", ""]
+    submit_list(machine, [spec_with_cpu(600), spec_with_cpu(600), spec_with_cpu(1)])
+    assert placed_nodes(machine) == ["n1", "", ""]
 
 
 @pytest.mark.parametrize("bad", [0, 3, 9])
-def test_one_bad_job_keeps_the_whole_list_out_and_is_named(bad):
+def test_invalid_job_rejects_whole_list_with_its_index(bad):
     machine = home()
     specs = [SPEC] * 10
     specs[bad] = msgspec.structs.replace(SPEC, request=Resources(0, MIB))
     with pytest.raises(InvalidSpec) as refusal:
-        give(machine, specs)
+        submit_list(machine, specs)
     assert refusal.value.field == f"[{bad}].cpu"
     assert not machine.jobs()
-    assert give(machine, [SPEC]).answer == [1001], "not even a number was used"
+    assert submit_list(machine, [SPEC]).answer == [1001], "not even a number was used"
 
 
-def test_a_list_that_passes_a_bound_is_not_taken_in_part():
+def test_list_exceeding_job_limit_is_rejected_entirely():
     machine = home(jobs_max=12)
-    give(machine, [SPEC] * 8)
+    submit_list(machine, [SPEC] * 8)
     with pytest.raises(Overloaded):
-        give(machine, [SPEC] * 5)
+        submit_list(machine, [SPEC] * 5)
     assert len(machine.jobs()) == 8
-    give(machine, [SPEC] * 2)
+    submit_list(machine, [SPEC] * 2)
 
 
-def test_a_users_bound_counts_the_whole_list():
+def test_user_job_limit_counts_whole_list():
     machine = home()
     machine.handle(20.0, SetSetting("user/ann", User(jobs_max=5), 20.0))
     with pytest.raises(Overloaded):
-        give(machine, [SPEC] * 6)
-    assert len(give(machine, [SPEC] * 5).answer) == 5
+        submit_list(machine, [SPEC] * 6)
+    assert len(submit_list(machine, [SPEC] * 5).answer) == 5
 
 
-def test_a_list_sent_again_is_the_same_jobs():
+def test_resubmitting_list_with_same_keys_is_idempotent():
     machine = home(jobs_max=4)
     keys = ("list [0]", "list [1]", "list [2]")
-    first = give(machine, [SPEC] * 3, keys).answer
-    assert give(machine, [SPEC] * 3, keys).answer == first
+    first = submit_list(machine, [SPEC] * 3, keys).answer
+    assert submit_list(machine, [SPEC] * 3, keys).answer == first
     assert len(machine.jobs()) == 3

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from scheduler.core.records import TASKS
 from scheduler.home.dependencies import DependencyState, JobProgress, combine, evaluate
-from scheduler.model.errors import InvalidSpec, NotPossible
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import CancelJob, HoldJob, ReleaseJob, RequeueJob, SubmitJob, UpdateJob
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.job_id import element_id
@@ -27,24 +27,24 @@ from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 BEGUN, OK, BAD = JobProgress(begun_s=0.0), JobProgress(True, 0.0, True, True), JobProgress(True, 0.0, True)
 UNKNOWN = JobProgress(False)
-MEANINGS = {
+EXPECTED_STATES = {
     After.AFTER: {None: "waits", "new": "waits", "begun": "met", "ok": "met", "bad": "met", "unknown": "met"},
     After.ANY: {None: "waits", "new": "waits", "begun": "waits", "ok": "met", "bad": "met", "unknown": "met"},
     After.OK: {None: "waits", "new": "waits", "begun": "waits", "ok": "met", "bad": "never", "unknown": "never"},
     After.NOT_OK: {None: "waits", "new": "waits", "begun": "waits", "ok": "never", "bad": "met", "unknown": "never"},
     After.CORRESPONDING: {None: "waits", "new": "met", "begun": "met", "ok": "met", "bad": "met", "unknown": "never"},
 }
-STANDINGS = {None: None, "new": JobProgress(), "begun": BEGUN, "ok": OK, "bad": BAD, "unknown": UNKNOWN}
+PROGRESS_CASES = {None: None, "new": JobProgress(), "begun": BEGUN, "ok": OK, "bad": BAD, "unknown": UNKNOWN}
 
 
 @pytest.mark.parametrize("kind", list(After))
-def test_every_kind_means_what_the_documentation_says(kind: After) -> None:
-    verdicts = {name: evaluate(Dependency(kind=kind, job=1), each, 10.0).value for name, each in STANDINGS.items()}
-    assert verdicts == MEANINGS[kind]
+def test_each_dependency_kind_matches_documentation(kind: After) -> None:
+    verdicts = {name: evaluate(Dependency(kind=kind, job=1), each, 10.0).value for name, each in PROGRESS_CASES.items()}
+    assert verdicts == EXPECTED_STATES[kind]
 
 
 @given(st.lists(st.sampled_from(list(DependencyState))), st.booleans())
-def test_verdicts_go_together_as_and_and_or_do(verdicts: list[DependencyState], alternatives: bool) -> None:
+def test_combine_implements_and_and_or(verdicts: list[DependencyState], alternatives: bool) -> None:
     combined = combine(verdicts, alternatives)
     if alternatives and verdicts:
         assert (combined is DependencyState.MET) == (DependencyState.MET in verdicts)
@@ -55,7 +55,7 @@ def test_verdicts_go_together_as_and_and_or_do(verdicts: list[DependencyState], 
 
 
 @given(st.sampled_from(list(After)), st.lists(st.sampled_from([BEGUN, OK, BAD, JobProgress()]), min_size=1))
-def test_news_in_any_order_never_takes_back_what_is_met(kind: After, news: list[JobProgress]) -> None:
+def test_met_dependency_stays_met_for_any_update_order(kind: After, news: list[JobProgress]) -> None:
     if OK in news and BAD in news:
         return
     known, met = JobProgress(), False
@@ -67,7 +67,7 @@ def test_news_in_any_order_never_takes_back_what_is_met(kind: After, news: list[
 
 
 @given(st.sets(st.integers(0, 50)))
-def test_ranges_hold_exactly_the_indices(indices: set[int]) -> None:
+def test_index_ranges_cover_exactly_the_indices(indices: set[int]) -> None:
     ranges = list(index_ranges(sorted(indices)))
     assert {index for first, last in ranges for index in range(first, last + 1)} == indices
     assert all(later[0] > earlier[1] + 1 for earlier, later in itertools.pairwise(ranges))
@@ -87,7 +87,7 @@ def summary(cluster: Cluster, job: int) -> str:
 
 
 @pytest.mark.parametrize("home", ["n1", "n2"])
-def test_a_job_waits_for_one_of_its_own_or_of_another_home(home: str) -> None:
+def test_job_waits_for_dependency_on_same_or_other_home(home: str) -> None:
     cluster = Cluster(run_mean_s=8.0)
     first = cluster.submit("n1")
     second = cluster.submit(home, depending(After.OK, first))
@@ -100,58 +100,58 @@ def test_a_job_waits_for_one_of_its_own_or_of_another_home(home: str) -> None:
 
 
 @pytest.mark.parametrize("home", ["n1", "n2"])
-def test_a_job_waits_for_one_element_of_an_array_by_its_id(home: str) -> None:
+def test_job_can_depend_on_single_array_element(home: str) -> None:
     """The element fails, or is cancelled, while others run on: the job need not wait for these."""
     cluster, array = Cluster(run_mean_s=500.0), msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
-    taken: list[int] = []
-    cluster.world.hosts["n1"].ask(SubmitJob("user", array, ZERO_UNIX_S + 10**7), taken.append)
+    job_ids: list[int] = []
+    cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
     cluster.run(1)
     jobs = {
-        kind: cluster.submit(home, depending(kind, element_id(taken[0], 1, 3))) for kind in (After.ANY, After.NOT_OK)
+        kind: cluster.submit(home, depending(kind, element_id(job_ids[0], 1, 3))) for kind in (After.ANY, After.NOT_OK)
     }
-    jobs[After.OK] = cluster.submit(home, depending(After.OK, element_id(taken[0], 0, 3)))
+    jobs[After.OK] = cluster.submit(home, depending(After.OK, element_id(job_ids[0], 0, 3)))
     assert {state(cluster, job) for job in jobs.values()} == {State.PENDING}
-    cluster.world.hosts["n1"].ask(CancelJob(taken[0], 0.0, ((1, 1),)), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(job_ids[0], 0.0, ((1, 1),)), lambda _: None)
     cluster.run(1)
     assert {kind: state(cluster, job) for kind, job in jobs.items()} == {
         After.ANY: State.RUNNING, After.NOT_OK: State.RUNNING, After.OK: State.PENDING,
     }  # fmt: skip
 
 
-def test_it_starts_within_a_moment_of_the_others_end() -> None:
+def test_job_starts_promptly_after_dependency_finishes() -> None:
     cluster = Cluster(run_mean_s=500.0)
     first = cluster.submit("n1")
     second = cluster.submit("n3", depending(After.ANY, first))
-    cluster.world.hosts["n1"].ask(CancelJob(first, 0.0), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(0.3)
     assert state(cluster, second) is State.RUNNING
 
 
-def test_what_can_never_be_met_stays_with_a_reason_or_is_cancelled_as_the_job_says() -> None:
+def test_unsatisfiable_dependency_leaves_job_pending_or_cancels_it_by_policy() -> None:
     cluster = Cluster(run_mean_s=500.0)
     first = cluster.submit("n1")
-    kept = cluster.submit("n2", depending(After.OK, first))
-    given_up = cluster.submit("n2", depending(After.OK, first, unmet=Unmet.CANCEL))
-    cluster.world.hosts["n1"].ask(CancelJob(first, 0.0), lambda _: None)
+    pending_job = cluster.submit("n2", depending(After.OK, first))
+    cancelled_job = cluster.submit("n2", depending(After.OK, first, unmet=Unmet.CANCEL))
+    cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(1)
-    assert state(cluster, kept) is State.PENDING
-    assert "can never be met" in summary(cluster, kept)
-    assert state(cluster, given_up) is State.CANCELLED
-    (task,) = cluster.agent("n2").job(given_up).tasks
+    assert state(cluster, pending_job) is State.PENDING
+    assert "can never be met" in summary(cluster, pending_job)
+    assert state(cluster, cancelled_job) is State.CANCELLED
+    (task,) = cluster.agent("n2").job(cancelled_job).tasks
     assert "can never be met" in task.reason
 
 
-def test_one_of_several_is_enough_where_the_job_says_so() -> None:
+def test_after_any_needs_only_one_met_dependency() -> None:
     cluster = Cluster(run_mean_s=500.0)
     jobs = [cluster.submit("n1"), cluster.submit("n2")]
     both = cluster.submit("n3", depending(After.ANY, *jobs))
     one = cluster.submit("n3", depending(After.ANY, *jobs, after_any=True))
-    cluster.world.hosts["n2"].ask(CancelJob(jobs[1], 0.0), lambda _: None)
+    cluster.world.hosts["n2"].request(CancelJob(jobs[1], 0.0), lambda _: None)
     cluster.run(0.3)
     assert (state(cluster, both), state(cluster, one)) == (State.PENDING, State.RUNNING)
 
 
-def test_tasks_follow_their_corresponding_tasks_one_by_one() -> None:
+def test_each_task_starts_after_its_corresponding_task() -> None:
     cluster = Cluster(run_mean_s=6.0)
     array = msgspec.structs.replace(SPEC, array=ArrayRange(0, 19))
     first = cluster.submit("n1", array)
@@ -167,7 +167,7 @@ def test_tasks_follow_their_corresponding_tasks_one_by_one() -> None:
     assert state(cluster, second) is State.SUCCEEDED
 
 
-def test_an_index_without_a_counterpart_waits_for_ever_and_says_so() -> None:
+def test_task_without_corresponding_task_stays_pending_with_reason() -> None:
     cluster = Cluster(run_mean_s=1.0)
     first = cluster.submit("n1", msgspec.structs.replace(SPEC, array=ArrayRange(0, 3)))
     longer = msgspec.structs.replace(SPEC, array=ArrayRange(0, 5))
@@ -179,23 +179,23 @@ def test_an_index_without_a_counterpart_waits_for_ever_and_says_so() -> None:
     assert cluster.agent("n2").job(cut).counts[State.CANCELLED] == 2
 
 
-def test_however_many_tasks_have_no_counterpart_that_succeeded_they_are_cancelled() -> None:
+def test_all_tasks_with_failed_corresponding_task_are_cancelled_in_large_array() -> None:
     """Of 12,000 tasks every other one failed: nothing of what came with that word may be lost."""
     home, count = Dispatcher(), 12_000
     after = Queueing(after=(Dependency(kind=After.CORRESPONDING, job=1001),), unmet=Unmet.CANCEL)
     other = home.submit()
-    home.hear("n1", Admitted(other, ((0, 1),)))
+    home.receive("n1", Admitted(other, ((0, 1),)))
     job = home.submit(array=ArrayRange(0, count - 1), queueing=after)
     for first in range(0, count, 2 * BATCH_MAX):
         last, past = first + 2 * BATCH_MAX, first - 2 if first else -1
         ranges = tuple((index, index) for index in range(first, last, 2))
         status = WatchedJobStatus(1001, True, 1.0, True, False, ranges, past, last < count)
-        home.hear("n1", status, Ended(AllocationId(other, 0, 1), Result(exit_code=0)))
+        home.receive("n1", status, Ended(AllocationId(other, 0, 1), Result(exit_code=0)))
     assert home.machine.job(job, 0, 0).counts[State.CANCELLED] == count // 2
     assert b"succeeded" in home.disk[TASKS][f"{other}.0"]
 
 
-def test_what_was_met_is_met_though_both_homes_restart_and_the_other_job_is_forgotten() -> None:
+def test_met_dependency_survives_restarts_and_history_eviction() -> None:
     cluster = Cluster(run_mean_s=1.0, history_jobs=1)
     cluster.world.plan = replace(cluster.world.plan, features=FaultKinds(short_history=True))
     first = cluster.submit("n1")
@@ -207,90 +207,92 @@ def test_what_was_met_is_met_though_both_homes_restart_and_the_other_job_is_forg
     for name in ("n1", "n2"):
         cluster.world.hosts[name].crash()
         cluster.world.hosts[name].start()
-    cluster.world.hosts["n2"].ask(ReleaseJob(second), lambda _: None)
+    cluster.world.hosts["n2"].request(ReleaseJob(second), lambda _: None)
     cluster.run(20)
     assert state(cluster, second) is State.SUCCEEDED
 
 
-def test_a_foreign_job_looks_like_none() -> None:
+def test_dependency_on_other_users_job_is_treated_as_not_found() -> None:
     cluster = Cluster(run_mean_s=500.0)
     first = cluster.submit("n1")
     host = cluster.world.hosts["n1"]
     assert host.agent is not None
     with pytest.raises(InvalidSpec, match=f"queueing.after.job: {first}"):
         host.agent.handle(host.clock(), SubmitJob("eve", depending(After.ANY, first), 0.0))
-    answers: list[object] = []
-    cluster.world.hosts["n2"].ask(SubmitJob("eve", depending(After.OK, first), 0.0), answers.append)
+    responses: list[object] = []
+    cluster.world.hosts["n2"].request(SubmitJob("eve", depending(After.OK, first), 0.0), responses.append)
     cluster.run(1)
-    assert "there is no such job" in summary(cluster, int(str(answers[0])))
+    assert "there is no such job" in summary(cluster, int(str(responses[0])))
 
 
-def test_only_a_jobs_owner_is_told_of_it_though_others_ask_from_the_same_home() -> None:
+def test_job_status_is_visible_only_to_owner_among_watchers_on_same_home() -> None:
     cluster, eves = Cluster(run_mean_s=500.0), list[int]()
     first = cluster.submit("n1")
-    cluster.world.hosts["n2"].ask(SubmitJob("eve", depending(After.OK, first), ZERO_UNIX_S + 10**7), eves.append)
-    own = [cluster.submit("n2", depending(kind, first)) for kind in (After.OK, After.ANY)]
+    cluster.world.hosts["n2"].request(SubmitJob("eve", depending(After.OK, first), ZERO_UNIX_S + 10**7), eves.append)
+    owner_jobs = [cluster.submit("n2", depending(kind, first)) for kind in (After.OK, After.ANY)]
     cluster.run(30)
     assert "no such job" in summary(cluster, eves[0])
-    assert all("that job is running" in summary(cluster, each) for each in own), (
+    assert all("that job is running" in summary(cluster, each) for each in owner_jobs), (
         "eve's questions cost the owner nothing"
     )
-    cluster.world.hosts["n1"].ask(CancelJob(first, 0.0), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(1)
     assert "no such job" in summary(cluster, eves[0]), "nor does she hear how it ended"
-    assert [state(cluster, each) for each in own] == [State.PENDING, State.RUNNING]
+    assert [state(cluster, each) for each in owner_jobs] == [State.PENDING, State.RUNNING]
 
 
-def test_a_held_job_waits_until_it_is_released_by_whoever_may() -> None:
+def test_held_job_waits_until_authorized_release() -> None:
     cluster = Cluster(run_mean_s=500.0)
     host = cluster.world.hosts["n1"]
     job = cluster.submit("n1", msgspec.structs.replace(SPEC, queueing=Queueing(hold=True)))
     cluster.run(5)
     assert (state(cluster, job), "held by its owner" in summary(cluster, job)) == (State.PENDING, True)
-    host.ask(HoldJob(job, operator=True), lambda _: None)
+    host.request(HoldJob(job, operator=True), lambda _: None)
     assert host.agent is not None
-    with pytest.raises(NotPossible, match="only an operator"):
+    with pytest.raises(OperationNotAllowed, match="only an operator"):
         host.agent.handle(host.clock(), ReleaseJob(job))
-    host.ask(ReleaseJob(job, operator=True), lambda _: None)
+    host.request(ReleaseJob(job, operator=True), lambda _: None)
     cluster.run(1)
     assert state(cluster, job) is State.RUNNING
 
 
-def test_a_job_begins_at_its_time() -> None:
+def test_job_starts_at_its_begin_time() -> None:
     cluster = Cluster(run_mean_s=500.0)
     begin = cluster.world.hosts["n1"].unix() + 30
     queueing = Queueing(begin_unix_s=begin)
-    answers: list[object] = []
+    responses: list[object] = []
     spec = msgspec.structs.replace(SPEC, queueing=queueing)
-    cluster.world.hosts["n1"].ask(SubmitJob("user", spec, cluster.world.hosts["n1"].unix()), answers.append)
+    cluster.world.hosts["n1"].request(SubmitJob("user", spec, cluster.world.hosts["n1"].unix()), responses.append)
     cluster.run(29)
-    job = int(str(answers[0]))
+    job = int(str(responses[0]))
     assert "not to begin before 2027-01-15 08:00:" in summary(cluster, job)
     cluster.run(1.5)
     assert state(cluster, job) is State.RUNNING
 
 
-def test_a_job_that_waits_for_its_time_may_be_told_to_begin_now() -> None:
+def test_begin_time_of_pending_job_can_be_moved_to_now() -> None:
     cluster = Cluster(run_mean_s=500.0)
     host = cluster.world.hosts["n1"]
     later = msgspec.structs.replace(SPEC, queueing=Queueing(begin_unix_s=host.unix() + 3000))
     job = cluster.submit("n1", later)
     cluster.run(5)
     assert state(cluster, job) is State.PENDING
-    host.ask(UpdateJob(job, msgspec.structs.replace(SPEC, queueing=Queueing(begin_unix_s=host.unix()))), lambda _: None)
+    host.request(
+        UpdateJob(job, msgspec.structs.replace(SPEC, queueing=Queueing(begin_unix_s=host.unix()))), lambda _: None
+    )
     cluster.run(1)
     assert state(cluster, job) is State.RUNNING
     assert host.agent is not None
-    with pytest.raises(NotPossible, match="waits no more"):
+    with pytest.raises(OperationNotAllowed, match="waits no more"):
         host.agent.handle(host.clock(), UpdateJob(job, later))
 
 
-def test_requeueing_runs_it_again_after_it_has_stopped_and_costs_no_try() -> None:
+def test_requeue_restarts_task_after_stop_without_counting_toward_attempt_limit() -> None:
     cluster = Cluster(run_mean_s=500.0)
     spec = msgspec.structs.replace(SPEC, on_lost=OnLost.FAIL, attempts_max=1, stop_grace_s=3.0)
     job = cluster.submit("n2", spec)
     cluster.run(1)
-    cluster.world.hosts["n2"].ask(RequeueJob(job), lambda _: None)
+    cluster.world.hosts["n2"].request(RequeueJob(job), lambda _: None)
     cluster.run(1)
     (task,) = cluster.agent("n2").job(job).tasks
     assert (task.attempt, task.state, task.reason) == (1, State.RUNNING, "requeued by its owner")
@@ -298,10 +300,10 @@ def test_requeueing_runs_it_again_after_it_has_stopped_and_costs_no_try() -> Non
     (task,) = cluster.agent("n2").job(job).tasks
     assert (task.attempt, task.state) == (2, State.RUNNING)
     host = cluster.world.hosts["n2"]
-    host.ask(CancelJob(job, 0.0), lambda _: None)
+    host.request(CancelJob(job, 0.0), lambda _: None)
     cluster.run(1)
     assert host.agent is not None
-    with pytest.raises(NotPossible, match="has ended"):
+    with pytest.raises(OperationNotAllowed, match="has ended"):
         host.agent.handle(host.clock(), RequeueJob(job))
 
 
@@ -321,7 +323,7 @@ def test_requeueing_runs_it_again_after_it_has_stopped_and_costs_no_try() -> Non
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused_by_name(queueing: Queueing, field: str) -> None:
+def test_invalid_queueing_options_are_rejected_with_field_name(queueing: Queueing, field: str) -> None:
     with pytest.raises(InvalidSpec) as refusal:
         check(queueing)
     assert refusal.value.field == field

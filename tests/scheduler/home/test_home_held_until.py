@@ -10,28 +10,28 @@ from scheduler.home.leases import LeaseGranter
 from scheduler.model.events import HomeHeldUntil
 from scheduler.model.messages import LeaseRequest
 from scheduler.model.task import AllocationId
-from tests.scheduler.parts import shared_by
+from tests.scheduler.parts import make_shared
 
 SINGLE = AllocationId(1001, 0, 1)
 
 
-def granted(leases: LeaseGranter, now: float) -> bool:
+def is_granted(leases: LeaseGranter, now: float) -> bool:
     fx = Effects(now)
     leases.on_lease_request(fx, "n2", LeaseRequest((SINGLE,), 1, now), lambda id_: True)
     return bool(fx.outcome().actions)
 
 
 @pytest.mark.parametrize(("now", "grants"), [(99.9, True), (100.0, False), (1e6, False)])
-def test_no_lease_is_granted_once_somebody_else_may_be_the_home(now: float, grants: bool) -> None:
-    leases = LeaseGranter(shared_by(SchedulerConfig()))
-    assert granted(leases, now)
+def test_no_lease_is_granted_once_failover_is_possible(now: float, grants: bool) -> None:
+    leases = LeaseGranter(make_shared(SchedulerConfig()))
+    assert is_granted(leases, now)
     leases.home_until_s = 100.0
-    assert granted(leases, now) is grants
+    assert is_granted(leases, now) is grants
     leases.home_until_s = 2e6
-    assert granted(leases, now)
+    assert is_granted(leases, now)
 
 
-def test_leases_know_until_when_the_home_is_held() -> None:
+def test_home_held_until_event_sets_lease_deadline() -> None:
     machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     machine.restore(0.0, 0.0, {})
     machine.handle(1.0, HomeHeldUntil(21.0))

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.core.records import TABLES
-from scheduler.home.retention import LATER
+from scheduler.home.retention import NEWER_FIELDS
 from scheduler.model.actions import JobChanged, Outcome, Put, Send
 from scheduler.model.codec import decode, encode
 from scheduler.model.errors import InvalidSpec, Overloaded, UnknownJob
@@ -24,7 +24,7 @@ from scheduler.model.events import (
     SubmitJob,
 )
 from scheduler.model.events import Timer as TimerEvent
-from scheduler.model.gossip import Leads, encode_gossip
+from scheduler.model.gossip import LeaderStatus, encode_gossip
 from scheduler.model.job import ArrayRange, JobKind, JobSpec, OnLost, State
 from scheduler.model.messages import (
     MAY_HAVE_RUN,
@@ -63,27 +63,27 @@ class Dispatcher:
         self.disk: dict[str, dict[str, bytes]] = {table: {} for table in TABLES}
         self.boot_epoch = 0
         self.now = 0.0
-        self.said: list[tuple[str, Item]] = []
+        self.sent: list[tuple[str, Item]] = []
         self.puts = 0
         self.boot()
 
     def boot(self) -> None:
         self.boot_epoch += 1
         self.machine = Scheduler(self.config, "n9", 9, self.boot_epoch, 0)
-        self.take(self.machine.restore(self.now, self.now, self.disk))
+        self.apply_outcome(self.machine.restore(self.now, self.now, self.disk))
         for name in NODES:
             self.up(name)
 
     def up(self, name: str) -> None:
         number = int(name[1:])
-        self.give(MemberUp(name, number, 1))
+        self.handle(MemberUp(name, number, 1))
         report = Report(name, number, 1, int(self.now * 1000) + 1, CAPACITY, CAPACITY)
-        self.give(GossipReceived(name, "report", encode_gossip(report)))
+        self.handle(GossipReceived(name, "report", encode_gossip(report)))
 
-    def give(self, event: object) -> Outcome:
-        return self.take(self.machine.handle(self.now, event))
+    def handle(self, event: object) -> Outcome:
+        return self.apply_outcome(self.machine.handle(self.now, event))
 
-    def take(self, outcome: Outcome) -> Outcome:
+    def apply_outcome(self, outcome: Outcome) -> Outcome:
         for change in outcome.changes:
             self.puts += isinstance(change, Put)
             if isinstance(change, Put):
@@ -92,38 +92,38 @@ class Dispatcher:
                 self.disk[change.table].pop(change.key, None)
         for action in outcome.actions:
             if isinstance(action, Send):
-                self.said += [(action.to, item) for item in decode(action.message, 1 << 20)]
+                self.sent += [(action.to, item) for item in decode(action.message, 1 << 20)]
         return outcome
 
-    def hear(self, sender: str, *items: Item) -> list[tuple[str, Item]]:
-        before = len(self.said)
+    def receive(self, sender: str, *items: Item) -> list[tuple[str, Item]]:
+        before = len(self.sent)
         (message,) = encode(items, 1 << 20)
-        self.give(MessagesReceived(sender, message))
-        return self.said[before:]
+        self.handle(MessagesReceived(sender, message))
+        return self.sent[before:]
 
-    def submit(self, **facts: object) -> int:
-        spec = JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **facts})
-        job = self.give(SubmitJob("user", spec, self.now)).answer
+    def submit(self, **fields: object) -> int:
+        spec = JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **fields})
+        job = self.handle(SubmitJob("user", spec, self.now)).answer
         assert isinstance(job, int)
         return job
 
     def wait(self, seconds: float) -> list[tuple[str, Item]]:
-        before = len(self.said)
+        before = len(self.sent)
         self.now += seconds
-        self.give(TimerEvent())
-        return self.said[before:]
+        self.handle(TimerEvent())
+        return self.sent[before:]
 
-    def asked(self) -> list[tuple[str, AllocationId]]:
+    def requested_attempts(self) -> list[tuple[str, AllocationId]]:
         """Every attempt ever asked for, with its node, oldest first."""
         return [
             (to, AllocationId(item.job, index, attempt))
-            for to, item in self.said
+            for to, item in self.sent
             if isinstance(item, Admit)
             for index, attempt in item.tasks
         ]
 
 
-class Answers(RuleBasedStateMachine):
+class NodeResponseMachine(RuleBasedStateMachine):
     """Nodes that lie, repeat themselves and answer late."""
 
     def __init__(self) -> None:
@@ -135,51 +135,51 @@ class Answers(RuleBasedStateMachine):
 
     def draw(self, data: st.DataObject) -> tuple[str, AllocationId]:
         """Some attempt that was asked for, and the node it was asked of."""
-        return data.draw(st.sampled_from(sorted(set(self.home.asked()))))
+        return data.draw(st.sampled_from(sorted(set(self.home.requested_attempts()))))
 
     @rule(data=st.data())
     def admitted(self, data):
         node, id_ = self.draw(data)
-        self.home.hear(node, Admitted(id_.job, ((id_.index, id_.attempt),)))
+        self.home.receive(node, Admitted(id_.job, ((id_.index, id_.attempt),)))
 
     @rule(data=st.data())
     def refused(self, data):
         node, id_ = self.draw(data)
-        self.home.hear(node, Refused(id_.job, ((id_.index, id_.attempt),), "cpu", 100, 0))
+        self.home.receive(node, Refused(id_.job, ((id_.index, id_.attempt),), "cpu", 100, 0))
 
     @rule(data=st.data())
     def started(self, data):
         node, id_ = self.draw(data)
-        self.home.hear(node, Started(id_))
+        self.home.receive(node, Started(id_))
 
     @rule(data=st.data(), code=st.sampled_from([0, 0, 1, None]))
     def ended(self, data, code):
         node, id_ = self.draw(data)
         error = "never ran" if code is None else None
         result = self.truth.setdefault(id_, Result(exit_code=code, error=error))
-        said = self.home.hear(node, Ended(id_, result))
-        assert (node, EndedAck((id_,))) in said
+        sent = self.home.receive(node, Ended(id_, result))
+        assert (node, EndedAck((id_,))) in sent
 
     @rule(data=st.data(), running=st.booleans())
     def holding(self, data, running):
         node, id_ = self.draw(data)
         task = self.home.machine.job(self.job).tasks[id_.index]
-        said = self.home.hear(node, AllocationStatus((id_,), (running,)))
+        sent = self.home.receive(node, AllocationStatus((id_,), (running,)))
         outdated = task.attempt != id_.attempt or task.state.final or task.node != node
-        assert any(isinstance(item, Stop) for _, item in said) == outdated
+        assert any(isinstance(item, Stop) for _, item in sent) == outdated
 
     @rule(data=st.data())
     def gone(self, data):
         node, id_ = self.draw(data)
-        self.home.hear(node, Gone((id_,)))
+        self.home.receive(node, Gone((id_,)))
 
     @rule(node=st.sampled_from(NODES), count=st.integers(1, 3), go=st.integers(1, 9))
     def go(self, node, count, go):
-        self.home.hear("n1", PlaceTasks(1001, go, self.job, node, count))
+        self.home.receive("n1", PlaceTasks(1001, go, self.job, node, count))
 
     @rule(node=st.sampled_from(NODES), seconds=st.floats(1, 40))
     def failed(self, node, seconds):
-        self.home.give(MemberFailed(node))
+        self.home.handle(MemberFailed(node))
         self.home.wait(seconds)
         self.home.up(node)
 
@@ -194,7 +194,7 @@ class Answers(RuleBasedStateMachine):
     @invariant()
     def attempts_are_numbered_one_by_one_each_on_one_node(self):
         nodes: dict[AllocationId, set[str]] = {}
-        for node, id_ in self.home.asked():
+        for node, id_ in self.home.requested_attempts():
             nodes.setdefault(id_, set()).add(node)
         assert all(len(each) == 1 for each in nodes.values())
         for index in range(5):
@@ -204,7 +204,7 @@ class Answers(RuleBasedStateMachine):
     @invariant()
     def an_end_is_final_and_comes_from_the_newest_attempt(self):
         newest: dict[int, int] = {}
-        for _, id_ in self.home.asked():
+        for _, id_ in self.home.requested_attempts():
             newest[id_.index] = max(id_.attempt, newest.get(id_.index, 0))
         for task in self.home.machine.job(self.job).tasks:
             if not task.state.final:
@@ -222,30 +222,30 @@ class Answers(RuleBasedStateMachine):
             assert view.counts[state] == sum(task.state is state for task in view.tasks)
 
 
-Answers.TestCase.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
-TestAnswers = Answers.TestCase
+NodeResponseMachine.TestCase.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
+TestAnswers = NodeResponseMachine.TestCase
 
 
-def test_a_job_is_durable_with_its_first_attempt_in_one_outcome():
+def test_job_and_first_attempt_are_persisted_in_one_outcome():
     home = Dispatcher()
-    outcome = home.give(SubmitJob("user", SPEC, 0.0))
+    outcome = home.handle(SubmitJob("user", SPEC, 0.0))
     tables = [change.table for change in outcome.changes]
     assert tables == ["jobs", "tasks"]
-    assert len(home.asked()) == 1
+    assert len(home.requested_attempts()) == 1
     assert outcome.answer == 1009
 
 
-def test_ids_are_never_reused_even_when_the_newest_job_was_dropped():
+def test_job_id_is_not_reused_after_newest_job_is_evicted():
     home = Dispatcher(history_jobs=0)
     job = home.submit()
-    home.give(CancelJob(job, 0.0))
+    home.handle(CancelJob(job, 0.0))
     home.wait(1)
     assert not home.disk["jobs"]
     home.boot()
     assert home.submit() == job + 1000
 
 
-def test_a_bad_spec_raises_and_changes_nothing():
+def test_invalid_spec_raises_without_side_effects():
     home = Dispatcher()
     before = {table: dict(rows) for table, rows in home.disk.items()}
     with pytest.raises(InvalidSpec, match="memory"):
@@ -254,167 +254,167 @@ def test_a_bad_spec_raises_and_changes_nothing():
     assert home.submit() == 1009
 
 
-def test_too_many_unfinished_jobs_are_refused_until_some_have_ended():
+def test_submission_is_refused_while_unfinished_jobs_are_at_limit():
     home = Dispatcher(jobs_max=1)
     job = home.submit()
     with pytest.raises(Overloaded, match="jobs_max"):
         home.submit()
-    home.give(CancelJob(job, 0.0))
+    home.handle(CancelJob(job, 0.0))
     assert home.submit() == 2009
 
 
-def test_a_million_tasks_that_wait_cost_one_row_and_no_records():
+def test_million_pending_tasks_use_one_row_and_no_task_records():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 5))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 5))))
     before = home.puts
     job = home.submit(array=ArrayRange(0, 999_999))
     assert home.puts - before == 1
     assert home.machine.jobs()[0].counts[State.PENDING] == 1_000_000
-    assert [item.wanted for _, item in home.said if isinstance(item, PendingJob)] == [1_000_000]
-    outcome = home.give(CancelJob(job, 0.0))
+    assert [item.wanted for _, item in home.sent if isinstance(item, PendingJob)] == [1_000_000]
+    outcome = home.handle(CancelJob(job, 0.0))
     assert len([change for change in outcome.changes if change.table == "tasks"]) == 0
     assert home.machine.job_state(job) is State.CANCELLED
     assert home.machine.job(job, first=999_990).tasks[-1].state is State.CANCELLED
 
 
-def test_while_somebody_waits_a_new_job_does_not_slip_past():
+def test_new_job_does_not_bypass_non_empty_queue():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 1))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 1))))
     job = home.submit()
-    assert not home.asked()
-    assert [(to, item.wanted) for to, item in home.said if isinstance(item, PendingJob) and item.job == job] == [
+    assert not home.requested_attempts()
+    assert [(to, item.wanted) for to, item in home.sent if isinstance(item, PendingJob) and item.job == job] == [
         ("n1", 1)
     ]
 
 
-def test_a_refused_task_goes_to_the_leader_and_is_not_retried_by_its_home():
+def test_refused_task_is_queued_at_leader_and_not_retried_by_home():
     home = Dispatcher()
     job = home.submit()
-    ((node, id_),) = home.asked()
-    said = home.hear(node, Refused(job, ((0, 1),), "memory", 7, 3))
-    assert [to for to, item in said if isinstance(item, PendingJob)] == ["n1"]
+    ((node, id_),) = home.requested_attempts()
+    sent = home.receive(node, Refused(job, ((0, 1),), "memory", 7, 3))
+    assert [to for to, item in sent if isinstance(item, PendingJob)] == ["n1"]
     home.wait(10)
-    assert home.asked() == [(node, id_)]
+    assert home.requested_attempts() == [(node, id_)]
     assert f"{node} refused: memory: needs 7, free 3" in home.machine.job(job).tasks[0].reason
 
 
 @pytest.mark.parametrize("cause", MAY_HAVE_RUN)
-def test_what_may_run_under_a_lease_follows_no_refusal_of_a_node_that_forgot_it(cause: str) -> None:
+def test_single_task_waits_for_lease_expiry_after_ambiguous_refusal(cause: str) -> None:
     """The home restarted, and its node lost what it knew, or is another host of that name."""
     home = Dispatcher(lease_s=60.0)
     job = home.submit(on_lost=OnLost.SINGLE)
-    ((node, id_),) = home.asked()
-    home.hear(node, Admitted(job, ((0, 1),)), LeaseRequest((id_,), 1, 5.0), Started(id_))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Admitted(job, ((0, 1),)), LeaseRequest((id_,), 1, 5.0), Started(id_))
     home.boot()
-    home.hear(node, Refused(job, ((0, 1),), cause))
+    home.receive(node, Refused(job, ((0, 1),), cause))
     waits = [item.wanted for _, item in home.wait(60.0) if isinstance(item, PendingJob)]
-    assert (waits, len({each.attempt for _, each in home.asked()})) == ([], 1)
+    assert (waits, len({each.attempt for _, each in home.requested_attempts()})) == ([], 1)
     assert any(isinstance(item, PendingJob) and item.wanted == 1 for _, item in home.wait(10.0))
 
 
 @pytest.mark.parametrize("cause", MAY_HAVE_RUN)
-def test_what_must_not_start_twice_is_lost_when_nobody_knows_whether_it_ran(cause: str) -> None:
+def test_non_restartable_task_is_lost_if_it_may_have_run(cause: str) -> None:
     home = Dispatcher()
     job = home.submit(on_lost=OnLost.FAIL)
-    ((node, id_),) = home.asked()
-    home.hear(node, Started(id_))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Started(id_))
     home.boot()
-    home.hear(node, Refused(job, ((0, 1),), cause))
+    home.receive(node, Refused(job, ((0, 1),), cause))
     assert home.machine.job_state(job) is State.LOST
 
 
 @pytest.mark.parametrize("on_lost", [OnLost.FAIL, OnLost.SINGLE])
-def test_what_was_refused_before_a_restart_just_waits(on_lost: OnLost) -> None:
+def test_task_refused_before_home_restart_stays_pending(on_lost: OnLost) -> None:
     home = Dispatcher()
     job = home.submit(on_lost=on_lost)
-    ((node, _),) = home.asked()
-    home.hear(node, Refused(job, ((0, 1),), "cpu", 100, 0))
-    home.said.clear()
+    ((node, _),) = home.requested_attempts()
+    home.receive(node, Refused(job, ((0, 1),), "cpu", 100, 0))
+    home.sent.clear()
     home.boot()
-    assert home.asked() == []
-    assert any(isinstance(item, PendingJob) and item.wanted == 1 for _, item in home.said)
+    assert home.requested_attempts() == []
+    assert any(isinstance(item, PendingJob) and item.wanted == 1 for _, item in home.sent)
 
 
 @pytest.mark.parametrize("without", ["init", "systemd"])  # no job has both
-def test_an_ended_job_leaves_no_field_in_the_ledger_that_the_first_release_refuses(without: str) -> None:
+def test_finished_job_record_has_no_fields_unknown_to_first_release(without: str) -> None:
     home = Dispatcher()
     samples = {"configs": (Config("/etc/app.conf", sealed=b"sealed"),), "hosts": ("db=10.0.0.1",)}
     samples |= {"sysctls": ("net.core.somaxconn=1024",), "groups": ("44",), "volume_files": ("/app.db",)}
     samples |= {"image_health": ImageHealth(off=True), without: False}
-    parts = {part: getattr(SPEC, part) for part, _, _ in LATER}
+    parts = {part: getattr(SPEC, part) for part, _, _ in NEWER_FIELDS}
     parts["files"] = msgspec.structs.replace(parts["files"], volumes=(Volume("data", "/app.db", "app.db"),))
-    for part, _, field in LATER:
+    for part, _, field in NEWER_FIELDS:
         value = samples.get(field, {bool: True, int: MIB, str: "web"}.get(type(getattr(parts[part], field))))
         parts[part] = msgspec.structs.replace(parts[part], **{field: value})
     job = home.submit(**parts)
 
     def written() -> list[str]:
         spec = msgspec.msgpack.decode(home.disk["jobs"][str(job)])["spec"]
-        return [f"{part}.{field}" for part, _, field in LATER if field in spec.get(part, {})]
+        return [f"{part}.{field}" for part, _, field in NEWER_FIELDS if field in spec.get(part, {})]
 
-    assert len(written()) == len(LATER) - 1
-    home.give(CancelJob(job, 0.0))
+    assert len(written()) == len(NEWER_FIELDS) - 1
+    home.handle(CancelJob(job, 0.0))
     assert written() == []
 
 
-def test_an_unanswered_ask_is_repeated_as_the_same_attempt():
+def test_unanswered_admission_is_resent_as_same_attempt():
     home = Dispatcher()
     home.submit()
     home.wait(1)
     home.wait(2)
-    assert len(home.asked()) >= 2
-    assert len(set(home.asked())) == 1
+    assert len(home.requested_attempts()) >= 2
+    assert len(set(home.requested_attempts())) == 1
 
 
-def test_an_order_of_an_older_leader_is_not_obeyed():
+def test_placement_from_older_leader_is_ignored():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(2001, 1))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(2001, 1))))
     job = home.submit()
-    assert not any(isinstance(item, Admit) for _, item in home.hear("n2", PlaceTasks(1002, 1, job, "n2", 1)))
-    assert any(isinstance(item, Admit) for _, item in home.hear("n1", PlaceTasks(2001, 1, job, "n2", 1)))
+    assert not any(isinstance(item, Admit) for _, item in home.receive("n2", PlaceTasks(1002, 1, job, "n2", 1)))
+    assert any(isinstance(item, Admit) for _, item in home.receive("n1", PlaceTasks(2001, 1, job, "n2", 1)))
 
 
-def test_an_order_that_comes_twice_is_obeyed_once():
+def test_duplicate_placement_is_applied_once():
     home = Dispatcher()
-    home.give(GossipReceived("n1", "leader", encode_gossip(Leads(1001, 1))))
+    home.handle(GossipReceived("n1", "leader", encode_gossip(LeaderStatus(1001, 1))))
     job = home.submit(array=ArrayRange(0, 9))
-    home.hear("n1", PlaceTasks(1001, 4, job, "n2", 2))
-    home.hear("n1", PlaceTasks(1001, 4, job, "n2", 2))
-    assert len(home.asked()) == 2
+    home.receive("n1", PlaceTasks(1001, 4, job, "n2", 2))
+    home.receive("n1", PlaceTasks(1001, 4, job, "n2", 2))
+    assert len(home.requested_attempts()) == 2
 
 
-def test_a_throttled_array_never_has_more_than_its_share_under_way():
+def test_throttled_array_respects_concurrency_limit():
     home = Dispatcher()
     job = home.submit(array=ArrayRange(0, 9, 1, 3))
-    assert len(home.asked()) == 3
-    home.hear("n1", PlaceTasks(1001, 1, job, "n2", 5))
-    assert len(home.asked()) == 3
-    node, id_ = home.asked()[0]
-    said = home.hear(node, Ended(id_, Result(exit_code=0)))
-    assert [item.wanted for _, item in said if isinstance(item, PendingJob)] == [1]
+    assert len(home.requested_attempts()) == 3
+    home.receive("n1", PlaceTasks(1001, 1, job, "n2", 5))
+    assert len(home.requested_attempts()) == 3
+    node, id_ = home.requested_attempts()[0]
+    sent = home.receive(node, Ended(id_, Result(exit_code=0)))
+    assert [item.wanted for _, item in sent if isinstance(item, PendingJob)] == [1]
 
 
-def test_a_cancelled_job_is_cancelled_at_once_and_its_containers_are_stopped_until_they_say_so():
+def test_cancel_is_immediate_and_stop_is_resent_until_task_exits():
     home = Dispatcher()
     job = home.submit()
-    ((node, id_),) = home.asked()
-    home.hear(node, Started(id_))
-    outcome = home.give(CancelJob(job, 0.0))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Started(id_))
+    outcome = home.handle(CancelJob(job, 0.0))
     assert JobChanged(job) in outcome.actions
     assert home.machine.job_state(job) is State.CANCELLED
     home.wait(1.1)
     assert any(isinstance(item, Stop) for _, item in home.wait(1.1))
-    home.hear(node, Ended(id_, Result(exit_code=0)))
+    home.receive(node, Ended(id_, Result(exit_code=0)))
     assert home.machine.job_state(job) is State.CANCELLED
     assert not any(isinstance(item, Stop) for _, item in home.wait(9))
 
 
-def test_the_loss_of_a_node_starts_a_new_attempt_after_the_grace_period_and_not_before():
+def test_node_failure_starts_new_attempt_only_after_grace_period():
     home = Dispatcher(lost_grace_s=30.0)
     job = home.submit()
-    ((node, id_),) = home.asked()
-    home.hear(node, Started(id_))
-    home.give(MemberFailed(node))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Started(id_))
+    home.handle(MemberFailed(node))
     home.wait(29)
     assert home.machine.job(job).tasks[0].node == node
     home.wait(2)
@@ -422,43 +422,43 @@ def test_the_loss_of_a_node_starts_a_new_attempt_after_the_grace_period_and_not_
     assert (task.state, task.node) == (State.PENDING, "")
     assert f"{node} is lost" in task.reason
     other = next(name for name in (*NODES, "n9") if name != node)
-    home.hear("n1", PlaceTasks(1001, 1, job, other, 1))
-    assert home.asked()[-1] == (other, AllocationId(job, 0, 2))
+    home.receive("n1", PlaceTasks(1001, 1, job, other, 1))
+    assert home.requested_attempts()[-1] == (other, AllocationId(job, 0, 2))
     home.up(node)
-    said = home.hear(node, AllocationStatus((id_,), (True,)))
-    assert any(isinstance(item, Stop) for _, item in said)
-    home.hear(node, Ended(id_, Result(exit_code=0)))
+    sent = home.receive(node, AllocationStatus((id_,), (True,)))
+    assert any(isinstance(item, Stop) for _, item in sent)
+    home.receive(node, Ended(id_, Result(exit_code=0)))
     assert home.machine.job_state(job) is State.PENDING
 
 
 @pytest.mark.parametrize(
     ("facts", "state"), [({"on_lost": OnLost.FAIL}, State.LOST), ({"attempts_max": 1}, State.LOST)]
 )
-def test_a_job_that_must_not_be_requeued_is_lost_with_its_node(facts, state):
+def test_non_requeueable_job_is_lost_with_its_node(facts, state):
     home = Dispatcher(lost_grace_s=1.0)
     job = home.submit(**facts)
-    ((node, id_),) = home.asked()
-    home.hear(node, Started(id_))
-    home.give(MemberFailed(node))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Started(id_))
+    home.handle(MemberFailed(node))
     home.wait(2)
     assert home.machine.job_state(job) is State.LOST
 
 
-def test_a_service_is_started_again_with_a_growing_pause():
+def test_service_restarts_with_increasing_backoff():
     home = Dispatcher(restart_s=0.5, restart_max_s=60.0)
     job = home.submit(kind=JobKind.SERVICE)
     pauses = []
     for go in range(1, 5):
-        node, id_ = home.asked()[-1]
-        home.hear(node, Ended(id_, Result(exit_code=1)))
+        node, id_ = home.requested_attempts()[-1]
+        home.receive(node, Ended(id_, Result(exit_code=1)))
         began = home.now
         while not any(isinstance(item, PendingJob) and item.wanted for _, item in home.wait(0.25)):
             assert home.now < began + 60
         pauses.append(home.now - began)
-        home.hear("n1", PlaceTasks(1001, go, job, "n2", 1))
+        home.receive("n1", PlaceTasks(1001, go, job, "n2", 1))
     assert pauses == sorted(pauses)
     assert pauses[-1] > 2 * pauses[0]
-    assert home.asked()[-1][1].attempt == 5
+    assert home.requested_attempts()[-1][1].attempt == 5
 
 
 @pytest.mark.parametrize(
@@ -470,11 +470,11 @@ def test_a_service_is_started_again_with_a_growing_pause():
         (Restart.NEVER, None, State.PENDING),
     ],
 )
-def test_a_services_policy_says_whether_its_end_is_final(restart, exit_code, state):
+def test_restart_policy_decides_whether_service_exit_is_final(restart, exit_code, state):
     home = Dispatcher()
     job = home.submit(kind=JobKind.SERVICE, life=Life(restart=restart))
-    node, id_ = home.asked()[-1]
-    home.hear(node, Ended(id_, Result(exit_code=exit_code, error=None if exit_code is not None else "no image")))
+    node, id_ = home.requested_attempts()[-1]
+    home.receive(node, Ended(id_, Result(exit_code=exit_code, error=None if exit_code is not None else "no image")))
     assert home.machine.job_state(job) is state
 
 
@@ -485,69 +485,69 @@ def test_a_services_policy_says_whether_its_end_is_final(restart, exit_code, sta
         (Result(error="the image can't be fetched now"), State.PENDING),
     ],
 )
-def test_only_what_may_end_better_elsewhere_is_tried_again(result, state):
+def test_only_retryable_start_errors_are_retried(result, state):
     home = Dispatcher()
     job = home.submit()
-    node, id_ = home.asked()[-1]
-    home.hear(node, Ended(id_, result))
+    node, id_ = home.requested_attempts()[-1]
+    home.receive(node, Ended(id_, result))
     assert home.machine.job_state(job) is state
 
 
 @pytest.mark.parametrize(("attempts", "states"), [(2, [State.PENDING, State.LOST]), (1, [State.LOST])])
-def test_what_ran_and_was_not_seen_to_end_is_lost_and_tried_again_at_once(attempts, states):
+def test_task_with_unknown_exit_is_lost_and_retried_immediately(attempts, states):
     home = Dispatcher()
     job = home.submit(attempts_max=attempts)
     for state in states:
-        node, id_ = home.asked()[-1]
-        home.hear(node, Started(id_))
-        home.hear(node, Ended(id_, Result(error="its supervisor was killed", started_unix_s=1.0, ended_unix_s=2.0)))
+        node, id_ = home.requested_attempts()[-1]
+        home.receive(node, Started(id_))
+        home.receive(node, Ended(id_, Result(error="its supervisor was killed", started_unix_s=1.0, ended_unix_s=2.0)))
         assert home.machine.job_state(job) is state
         if state is State.PENDING:
-            home.hear("n1", PlaceTasks(1001, 1, job, "n2", 1))
+            home.receive("n1", PlaceTasks(1001, 1, job, "n2", 1))
 
 
-def test_an_unknown_job_is_an_error_and_changes_nothing():
+def test_unknown_job_raises():
     home = Dispatcher()
     with pytest.raises(UnknownJob):
-        home.give(CancelJob(1009, 0.0))
+        home.handle(CancelJob(1009, 0.0))
     with pytest.raises(UnknownJob):
         home.machine.job(1009)
 
 
-def test_a_node_that_went_away_before_the_restart_is_given_up_in_time():
+def test_node_missing_since_home_restart_is_lost_after_grace_period():
     home = Dispatcher(lost_grace_s=20.0, left_grace_s=200.0)
-    home.give(SetAccepting(False))
+    home.handle(SetAccepting(False))
     job = home.submit()
-    ((node, _),) = home.asked()
+    ((node, _),) = home.requested_attempts()
     home.boot_epoch += 1
     home.machine = Scheduler(home.config, "n9", 9, home.boot_epoch, 0)
-    home.take(home.machine.restore(home.now, home.now, home.disk))
+    home.apply_outcome(home.machine.restore(home.now, home.now, home.disk))
     home.wait(19)
     assert home.machine.job(job).tasks[0].node == node
     home.wait(2)
     assert f"{node} is lost" in home.machine.job(job).tasks[0].reason
 
 
-def test_history_is_bounded_and_its_rows_go_too():
+def test_history_is_bounded_and_evicted_rows_are_deleted():
     home = Dispatcher(history_jobs=3)
     for _ in range(10):
         job = home.submit()
-        node, id_ = home.asked()[-1]
-        home.hear(node, Ended(id_, Result(exit_code=0)))
+        node, id_ = home.requested_attempts()[-1]
+        home.receive(node, Ended(id_, Result(exit_code=0)))
     home.wait(1)
     assert len(home.disk["jobs"]) == len(home.disk["tasks"]) == 3
     assert str(job) in home.disk["jobs"]
 
 
-def test_after_a_refusal_a_home_leaves_placing_to_the_leader_for_a_while():
+def test_fast_path_is_suspended_after_refusal():
     home = Dispatcher()
     job = home.submit()
-    ((node, id_),) = home.asked()
-    home.hear(node, Refused(job, ((id_.index, id_.attempt),), "cpu", 100, 0))
-    home.give(CancelJob(job, 0.0))
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Refused(job, ((id_.index, id_.attempt),), "cpu", 100, 0))
+    home.handle(CancelJob(job, 0.0))
     second = home.submit()
-    assert len(home.asked()) == 1
-    home.give(CancelJob(second, 0.0))
+    assert len(home.requested_attempts()) == 1
+    home.handle(CancelJob(second, 0.0))
     home.wait(2.1)
     home.submit()
-    assert len(home.asked()) == 2
+    assert len(home.requested_attempts()) == 2

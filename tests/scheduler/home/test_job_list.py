@@ -16,12 +16,12 @@ from tests.scheduler.test_whole_cluster import SPEC, Cluster, replace_spec
 def submit(cluster: Cluster, spec: JobSpec = SPEC) -> int:
     """Submit at n1, now by its wall clock."""
     host, ids = cluster.world.hosts["n1"], []
-    host.ask(SubmitJob("user", spec, host.unix()), ids.append)
+    host.request(SubmitJob("user", spec, host.unix()), ids.append)
     cluster.run(0.1)
     return ids[0]
 
 
-def test_pages_have_every_job_once_in_both_orders() -> None:
+def test_pagination_returns_every_job_once_in_both_orders() -> None:
     cluster = Cluster(nodes=1)
     jobs = []
     for _ in range(7):
@@ -35,7 +35,7 @@ def test_pages_have_every_job_once_in_both_orders() -> None:
         assert ids == (jobs[::-1] if newest_first else jobs)
 
 
-def test_a_list_keeps_what_it_was_asked_for() -> None:
+def test_filters_select_matching_jobs() -> None:
     cluster = Cluster(run_mean_s=2.0)
     done = submit(cluster, replace_spec(name="done"))
     cluster.run(60.0)
@@ -52,12 +52,12 @@ def test_a_list_keeps_what_it_was_asked_for() -> None:
     assert (second.waits_for, second.started_unix_s) == ("hold", 0.0)
 
 
-def test_a_job_that_was_cancelled_before_it_ran_is_listed_with_those_of_its_time() -> None:
+def test_job_cancelled_before_start_is_filtered_by_cancel_time() -> None:
     cluster = Cluster()
     job = submit(cluster, replace_spec(queueing=Queueing(hold=True)))
     cluster.run(100.0)
     cancelled_unix_s = cluster.world.hosts["n1"].unix()
-    cluster.world.hosts["n1"].ask(CancelJob(job, 0.0), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(job, 0.0), lambda _: None)
     cluster.run(1.0)
     cluster.world.hosts["n1"].crash()
     cluster.world.hosts["n1"].start()
@@ -69,7 +69,7 @@ def test_a_job_that_was_cancelled_before_it_ran_is_listed_with_those_of_its_time
         assert [each.id for each in cluster.agent("n1").jobs(JobFilter(active_since_unix_s=since_unix_s))] == expected
 
 
-def test_tasks_come_along_and_their_starts_are_known_again_after_a_restart_of_their_home() -> None:
+def test_listed_task_start_times_are_recovered_after_home_restart() -> None:
     cluster = Cluster(nodes=2, run_mean_s=100_000.0)
     whole = replace_spec(request=Resources(1000, 64 << 20), array=ArrayRange(0, 9))
     submit(cluster, whole)
@@ -88,8 +88,8 @@ def test_tasks_come_along_and_their_starts_are_known_again_after_a_restart_of_th
     assert {task.index: task.started_unix_s for task in again.tasks if task.state is State.RUNNING} == running
 
 
-def test_a_long_list_comes_in_parts_each_after_few_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_list, "LOOKS_AT_ONCE", 3)
+def test_long_list_is_returned_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_list, "SCAN_BATCH_SIZE", 3)
     cluster = Cluster(nodes=1)
     jobs = [submit(cluster, replace_spec(name="odd" if number % 2 else "even")) for number in range(10)]
     agent = cluster.agent("n1")

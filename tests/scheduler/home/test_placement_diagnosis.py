@@ -8,9 +8,9 @@ from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.diagnosis import REMEMBERED_MAX, Diagnoses
+from scheduler.placement.diagnosis import CACHE_MAX, DiagnosisCache
 from scheduler.placement.node import Membership
-from scheduler.placement.requirements import STAND_IN
+from scheduler.placement.requirements import FAILOVER_LABEL
 from scheduler.placement.score import POLICIES, POLICY_REASONS
 
 SIZE, REQUEST = Resources(1000, 1000), Resources(100, 100)
@@ -26,7 +26,7 @@ def view_of(nodes: int, policy: str = "best-fit") -> ClusterView:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_the_next_best_are_others_that_have_room(policy: str):
+def test_runners_up_are_distinct_nodes_with_capacity(policy: str):
     view = view_of(12, policy)
     (chosen,) = view.place(REQUEST, (), 1, 7)
     others = view.best(REQUEST, (), 7, count=2, avoid={chosen})
@@ -34,37 +34,37 @@ def test_the_next_best_are_others_that_have_room(policy: str):
     assert policy in POLICY_REASONS
 
 
-def test_a_host_that_another_stands_in_for_is_out_of_reach_whatever_its_stand_in_says():
+def test_failed_over_node_is_diagnosed_as_unreachable():
     view = view_of(2)
-    trouble, labels = "it only stands in", ((STAND_IN, "n1"),)
-    view.update_report(Report("n2", 2, 1, 2, SIZE, SIZE, Resources(), accepting=False, trouble=trouble, labels=labels))
-    assert [str(each) for each in Diagnoses(view).diagnose(REQUEST, ()).disabled()] == ["1 node not in reach: n2"]
+    error, labels = "it only stands in", ((FAILOVER_LABEL, "n1"),)
+    view.update_report(Report("n2", 2, 1, 2, SIZE, SIZE, Resources(), accepting=False, trouble=error, labels=labels))
+    assert [str(each) for each in DiagnosisCache(view).diagnose(REQUEST, ()).disabled()] == ["1 node not in reach: n2"]
 
 
-def test_who_asks_again_gets_the_same_survey_until_one_node_in_a_hundred_changed():
+def test_diagnosis_is_cached_until_one_percent_of_nodes_change():
     view = view_of(300)
-    surveys = Diagnoses(view)
-    first = surveys.diagnose(REQUEST, ())
+    diagnoses = DiagnosisCache(view)
+    first = diagnoses.diagnose(REQUEST, ())
     assert (first.nodes, first.fitting) == (300, 300)
     for key in range(3):
         view.claim(key, "n9", Resources(30, 30))
-        assert surveys.diagnose(REQUEST, ()) is first
+        assert diagnoses.diagnose(REQUEST, ()) is first
     view.claim(9, "n9", Resources(30, 30))
-    assert surveys.diagnose(REQUEST, ()).fitting == 299
+    assert diagnoses.diagnose(REQUEST, ()).fitting == 299
 
 
-def test_in_a_small_cluster_every_change_shows_at_once():
+def test_diagnosis_in_small_cluster_reflects_every_change():
     view = view_of(9)
-    surveys = Diagnoses(view)
-    assert surveys.diagnose(REQUEST, ()).fitting == 9
+    diagnoses = DiagnosisCache(view)
+    assert diagnoses.diagnose(REQUEST, ()).fitting == 9
     view.claim("a", "n9", REQUEST)
-    assert surveys.diagnose(REQUEST, ()).fitting == 8
+    assert diagnoses.diagnose(REQUEST, ()).fitting == 8
     view.release("a")
-    assert surveys.diagnose(REQUEST, ()).fitting == 9
+    assert diagnoses.diagnose(REQUEST, ()).fitting == 9
 
 
-def test_what_surveys_remember_is_bounded():
-    surveys = Diagnoses(view_of(2))
-    for each in range(REMEMBERED_MAX + 10):
-        surveys.diagnose(REQUEST, (Constraint(f"label{each}"),))
-    assert len(surveys._known) <= REMEMBERED_MAX
+def test_diagnosis_cache_is_bounded():
+    diagnoses = DiagnosisCache(view_of(2))
+    for each in range(CACHE_MAX + 10):
+        diagnoses.diagnose(REQUEST, (Constraint(f"label{each}"),))
+    assert len(diagnoses._cache) <= CACHE_MAX

@@ -7,7 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from scheduler.home.restart_policy import AFTER, Ended, Next, Work, ended_as, work_of
+from scheduler.home.restart_policy import (
+    RESTART_RULES,
+    AttemptOutcome,
+    NextStep,
+    WorkloadKind,
+    classify_exit,
+    workload_kind,
+)
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.resources import Resources
@@ -22,17 +29,19 @@ WARNED = Life(warn_signal="USR1", warn_s=60.0)
     ("restart", "after_success", "after_failure"),
     [(Restart.ALWAYS, True, True), (Restart.ON_FAILURE, False, True), (Restart.NEVER, False, False)],
 )
-def test_the_policy_says_what_is_started_again(restart: Restart, after_success: bool, after_failure: bool) -> None:
+def test_restart_policy_decides_after_success_and_failure(
+    restart: Restart, after_success: bool, after_failure: bool
+) -> None:
     life = Life(restart=restart)
-    assert (life.goes_on(True), life.goes_on(False)) == (after_success, after_failure)
+    assert (life.should_restart(True), life.should_restart(False)) == (after_success, after_failure)
 
 
-def test_pauses_double_up_to_the_longest() -> None:
+def test_backoff_doubles_up_to_maximum() -> None:
     life = Life(backoff_s=2.0, backoff_max_s=10.0)
-    assert [life.pause_s(tries, 1.0, 300.0) for tries in range(5)] == [2.0, 4.0, 8.0, 10.0, 10.0]
-    assert [Life().pause_s(tries, 1.0, 3.0) for tries in range(4)] == [1.0, 2.0, 3.0, 3.0]
-    assert Life(backoff_s=600.0).pause_s(0, 1.0, 300.0) == 600.0, "what the job says is never shortened"
-    assert Life().pause_s(10**6, 1.0, 300.0) == 300.0
+    assert [life.restart_delay_s(tries, 1.0, 300.0) for tries in range(5)] == [2.0, 4.0, 8.0, 10.0, 10.0]
+    assert [Life().restart_delay_s(tries, 1.0, 3.0) for tries in range(4)] == [1.0, 2.0, 3.0, 3.0]
+    assert Life(backoff_s=600.0).restart_delay_s(0, 1.0, 300.0) == 600.0, "what the job says is never shortened"
+    assert Life().restart_delay_s(10**6, 1.0, 300.0) == 300.0
 
 
 @pytest.mark.parametrize(
@@ -51,14 +60,14 @@ def test_pauses_double_up_to_the_longest() -> None:
         (Life(warn_alone=True), "life.warn_alone"),
     ],
 )
-def test_a_wrong_pause_or_signal_is_named(life: Life, field: str) -> None:
+def test_invalid_backoff_or_signal_is_rejected_with_field_name(life: Life, field: str) -> None:
     with pytest.raises(InvalidSpec) as refused:
         check(life)
     assert refused.value.field == field
 
 
 @pytest.mark.parametrize("time_limit_s", [None, 30.0, 60.0])
-def test_a_warning_comes_before_a_time_limit_that_the_job_names(time_limit_s: float | None) -> None:
+def test_warning_signal_requires_longer_time_limit(time_limit_s: float | None) -> None:
     spec = JobSpec("x", ("true",), Resources(100, 1 << 20), time_limit_s=time_limit_s, life=WARNED)
     with pytest.raises(InvalidSpec, match=r"life\.warn_s"):
         validate(spec)
@@ -73,22 +82,24 @@ RESULTS = [
 ]
 
 
-def test_every_end_of_every_kind_of_work_is_in_the_table() -> None:
+def test_transition_table_covers_every_exit_and_workload() -> None:
     met = set()
     for result, leaving, on_lost, kind, restart in product(RESULTS, ("", "drained"), OnLost, JobKind, Restart):
         spec = JobSpec("x", ("true",), Resources(100, 1 << 20), kind=kind, life=Life(restart=restart))
-        ended, work = ended_as(TaskRecord(leaving=leaving), on_lost, result), work_of(spec, result)
-        follows = AFTER[ended, work]
+        ended, work = classify_exit(TaskRecord(leaving=leaving), on_lost, result), workload_kind(spec, result)
+        follows = RESTART_RULES[ended, work]
         met.add((ended, work))
-        assert (follows is Next.SUCCEED) <= result.success, "only what succeeded has succeeded"
-        assert (follows is Next.FAIL) <= (ended in (Ended.FAILED, Ended.UNHEALTHY)), "nothing fails that never ran"
-        assert follows is not Next.AGAIN or kind is JobKind.SERVICE, "no batch task runs for ever"
+        assert (follows is NextStep.SUCCEED) <= result.success, "only what succeeded has succeeded"
+        assert (follows is NextStep.FAIL) <= (ended in (AttemptOutcome.FAILED, AttemptOutcome.UNHEALTHY)), (
+            "nothing fails that never ran"
+        )
+        assert follows is not NextStep.RESTART or kind is JobKind.SERVICE, "no batch task runs for ever"
         if leaving and not result.success:
-            assert follows is Next.ELSEWHERE, "what had to leave runs elsewhere, whatever its end"
-    assert met == {(ended, work) for ended, work in AFTER if work is not Work.GANG}
+            assert follows is NextStep.ON_LOST, "what had to leave runs elsewhere, whatever its end"
+    assert met == {(ended, work) for ended, work in RESTART_RULES if work is not WorkloadKind.GANG}
 
 
-def test_the_manual_has_the_table() -> None:
+def test_manual_contains_transition_table() -> None:
     page = (Path(__file__).parents[3] / "docs" / "scheduling.md").read_text()
-    for ended in Ended:
-        assert f"| {ended} | {' | '.join(AFTER[ended, work] for work in Work)} |" in page
+    for ended in AttemptOutcome:
+        assert f"| {ended} | {' | '.join(RESTART_RULES[ended, work] for work in WorkloadKind)} |" in page

@@ -13,105 +13,105 @@ from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.notice import Notice
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.executor.test_conditions import Conditions, asked
-from tests.scheduler.services.test_services import Served
+from tests.scheduler.executor.test_conditions import HealthCheckCluster, checked_spec
+from tests.scheduler.services.test_services import ServiceCluster
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
-Told = list[tuple[str, Notice]]
+RecordedNotices = list[tuple[str, Notice]]
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    told: Told = []
+def told(monkeypatch: pytest.MonkeyPatch) -> RecordedNotices:
+    told: RecordedNotices = []
     finish = Scheduler._finish
 
-    def finish_telling(machine: Scheduler, fx: object) -> Outcome:
+    def finish_and_record(machine: Scheduler, fx: object) -> Outcome:
         outcome = finish(machine, fx)  # type: ignore[arg-type]
         told.extend((machine.node, notice) for notice in outcome.notices)
         return outcome
 
-    monkeypatch.setattr(Scheduler, "_finish", finish_telling)
+    monkeypatch.setattr(Scheduler, "_finish", finish_and_record)
     return told
 
 
-def of(job: int, told: Told) -> list[str]:
-    return [notice.kind for _, notice in told if notice.job == job]
+def notice_kinds(job: int, recorded: RecordedNotices) -> list[str]:
+    return [notice.kind for _, notice in recorded if notice.job == job]
 
 
-def test_the_life_of_a_job_is_told_by_its_home_in_order(told: Told) -> None:
+def test_home_emits_job_lifecycle_notices_in_order(told: RecordedNotices) -> None:
     cluster = Cluster()
     job = cluster.submit("n2")
     cluster.run(30)
-    assert of(job, told) == ["job.submitted", "task.placed", "task.started", "task.ended"]
+    assert notice_kinds(job, told) == ["job.submitted", "task.placed", "task.started", "task.ended"]
     assert {node for node, notice in told if notice.job == job} == {"n2"}
     last = told[-1][1]
     assert (last.state, last.exit_code, last.owner, last.tasks) == ("succeeded", 0, "user", ((0, 0),))
 
 
-def test_an_unhealthy_service_is_told_with_what_its_check_said_and_that_it_starts_again(told: Told) -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE))
+def test_unhealthy_service_emits_check_output_and_restart(told: RecordedNotices) -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(1.0)
-    cluster.tell(job, Condition(health=HealthState.HEALTHY))
-    cluster.tell(job, Condition(health=HealthState.UNHEALTHY, why="connection refused"))
+    cluster.report_condition(job, Condition(health=HealthState.HEALTHY))
+    cluster.report_condition(job, Condition(health=HealthState.UNHEALTHY, why="connection refused"))
     cluster.run(60.0)
-    assert of(job, told)[3:] == [
+    assert notice_kinds(job, told)[3:] == [
         "task.healthy", "task.unhealthy", "task.restarted", "task.placed", "task.started",
     ]  # fmt: skip
     assert [notice.text for _, notice in told if notice.kind == "task.unhealthy"] == ["unhealthy: connection refused"]
 
 
-def test_a_home_that_restarts_does_not_tell_anew_what_runs(told: Told) -> None:
-    cluster = Conditions()
-    job = cluster.submit("n2", asked(JobKind.SERVICE))
+def test_restarted_home_does_not_repeat_notices_for_running_tasks(told: RecordedNotices) -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     while cluster.task(job).node == "n2":
-        job = cluster.submit("n2", asked(JobKind.SERVICE))
+        job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
         cluster.run(1.0)
-    cluster.tell(job, Condition(health=HealthState.HEALTHY))
-    before = of(job, told)
+    cluster.report_condition(job, Condition(health=HealthState.HEALTHY))
+    before = notice_kinds(job, told)
     cluster.world.hosts["n2"].crash()
     cluster.run(5.0)
     cluster.world.hosts["n2"].start()
     cluster.run(60.0)
     assert cluster.task(job).condition.health is HealthState.HEALTHY
-    assert of(job, told) == before
-    cluster.tell(job, Condition(health=HealthState.UNHEALTHY, why="x"))
-    assert of(job, told)[len(before)] == "task.unhealthy"
+    assert notice_kinds(job, told) == before
+    cluster.report_condition(job, Condition(health=HealthState.UNHEALTHY, why="x"))
+    assert notice_kinds(job, told)[len(before)] == "task.unhealthy"
 
 
-def test_a_drained_node_and_then_a_lost_one_are_reasons_why_a_task_goes_elsewhere(told: Told) -> None:
+def test_drain_emits_task_moved_and_node_failure_emits_task_lost(told: RecordedNotices) -> None:
     cluster = Cluster(run_mean_s=10_000.0, lost_grace_s=5.0)
     zone = Constraint("zone", Operator.IN, ("a",))  # n1 and n3
     job = cluster.submit("n2", msgspec.structs.replace(SPEC, kind=JobKind.SERVICE, constraints=(zone,)))
     cluster.run(1.0)
     first = cluster.agent("n2").job(job).tasks[0].node
-    cluster.world.hosts[first].ask(Drain(None, 0.0, "root"), lambda _: None)
+    cluster.world.hosts[first].request(Drain(None, 0.0, "root"), lambda _: None)
     cluster.run(30.0)
-    assert of(job, told)[3:] == ["task.moved", "task.placed", "task.started"]
+    assert notice_kinds(job, told)[3:] == ["task.moved", "task.placed", "task.started"]
     drained = next(notice for _, notice in told if notice.kind == "node.drained")
     assert (drained.node, drained.by) == (first, "root")
     cluster.world.hosts[cluster.agent("n2").job(job).tasks[0].node].lose_power()
     cluster.run(60.0)
-    assert of(job, told)[6:] == ["task.lost"]
+    assert notice_kinds(job, told)[6:] == ["task.lost"]
 
 
-def test_who_cancels_what_waits_ends_the_job_with_that(told: Told) -> None:
+def test_cancelling_pending_job_emits_notice_with_user(told: RecordedNotices) -> None:
     cluster = Cluster()
     spec: JobSpec = msgspec.structs.replace(SPEC, queueing=Queueing(hold=True))
     job = cluster.submit("n1", spec)
-    cluster.world.hosts["n1"].ask(HoldJob(job, operator=True, by="root"), lambda _: None)
-    cluster.world.hosts["n1"].ask(CancelJob(job, 0.0, by="ana"), lambda _: None)
+    cluster.world.hosts["n1"].request(HoldJob(job, operator=True, by="root"), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(job, 0.0, by="ana"), lambda _: None)
     cluster.run(1.0)
-    assert of(job, told) == ["job.submitted", "job.held", "job.cancelled"]
+    assert notice_kinds(job, told) == ["job.submitted", "job.held", "job.cancelled"]
     last = told[-1][1]
     assert (last.text, last.by, last.state) == ("cancelled by ana", "ana", "cancelled")
 
 
-def test_a_changed_setting_is_told_once_with_what_is_different_and_who_wanted_it(told: Told) -> None:
+def test_setting_change_emits_one_notice_with_diff_and_user(told: RecordedNotices) -> None:
     cluster = Cluster()
     for priority in (5, 7):
         setting = Partition(priority=priority, users=("ana",))
-        cluster.world.hosts["n1"].ask(SetSetting("partition/big", setting, 0.0, "root"), lambda _: None)
+        cluster.world.hosts["n1"].request(SetSetting("partition/big", setting, 0.0, "root"), lambda _: None)
         cluster.run(30.0)
     changes = [(notice.text, notice.by) for _, notice in told if notice.kind == "setting.changed"]
     assert changes == [
@@ -120,8 +120,8 @@ def test_a_changed_setting_is_told_once_with_what_is_different_and_who_wanted_it
     ]
 
 
-def test_a_rollout_is_told_step_by_step_and_with_its_end(told: Told) -> None:
-    cluster = Served()
+def test_rollout_emits_notices_for_steps_and_completion(told: RecordedNotices) -> None:
+    cluster = ServiceCluster()
     cluster.deploy(1, replicas=2, by="ana")
     cluster.until(lambda: cluster.healthy(1))
     cluster.deploy(2, by="root")

@@ -13,7 +13,7 @@ from scheduler.model.task import Result, TaskRecord
 
 RECORDS = {
     Phase.WAITING: TaskRecord(attempt=2, tries=1),
-    Phase.ASKED: TaskRecord(attempt=2, node="n1"),
+    Phase.REQUESTED: TaskRecord(attempt=2, node="n1"),
     Phase.ADMITTED: TaskRecord(attempt=2, node="n1", admitted=True),
     Phase.RUNNING: TaskRecord(State.RUNNING, attempt=2, node="n1", admitted=True),
     Phase.SUCCEEDED: TaskRecord(State.SUCCEEDED, attempt=2, node="n1", result=Result(exit_code=0)),
@@ -25,7 +25,7 @@ RECORDS = {
 
 @pytest.mark.parametrize("phase", Phase)
 @pytest.mark.parametrize("step", Step)
-def test_every_pair_either_follows_the_table_or_raises(phase, step):
+def test_every_phase_and_step_follows_table_or_raises(phase, step):
     record = RECORDS[phase]
     assert phase_of(record) is phase
     if step in TRANSITIONS[phase]:
@@ -35,14 +35,14 @@ def test_every_pair_either_follows_the_table_or_raises(phase, step):
             advance(record, step, node="n2")
 
 
-def test_the_table_knows_every_phase_and_ends_where_states_are_final():
+def test_table_covers_all_phases_and_matches_final_states():
     assert set(TRANSITIONS) == set(Phase)
     assert {phase.value for phase in FINAL} == {state.value for state in State if state.final}
     assert not LIVE & FINAL
 
 
 @given(st.lists(st.sampled_from(list(Step)), max_size=30))
-def test_attempts_and_tries_never_fall_and_an_end_stays(steps):
+def test_attempts_and_tries_never_decrease_and_final_state_stays(steps):
     record = TaskRecord()
     for step in steps:
         before = record
@@ -52,17 +52,17 @@ def test_attempts_and_tries_never_fall_and_an_end_stays(steps):
             assert step not in TRANSITIONS[phase_of(before)]
             continue
         assert not before.state.final
-        assert record.attempt == before.attempt + (step is Step.ASK)
+        assert record.attempt == before.attempt + (step is Step.REQUEST)
         assert before.tries <= record.tries <= record.attempt
         assert (phase_of(record) in LIVE) <= bool(record.node)
 
 
-def test_a_refused_attempt_is_no_try_but_a_lost_one_is():
-    asked = advance(TaskRecord(), Step.ASK, node="n1")
-    assert advance(asked, Step.REFUSE).tries == 0
-    assert advance(advance(asked, Step.ADMIT), Step.RETRY).tries == 1
+def test_lost_attempt_counts_as_try_but_refused_attempt_does_not():
+    requested = advance(TaskRecord(), Step.REQUEST, node="n1")
+    assert advance(requested, Step.REFUSE).tries == 0
+    assert advance(advance(requested, Step.ADMIT), Step.RETRY).tries == 1
 
 
-def test_an_attempt_without_a_node_is_not_asked_for():
+def test_attempt_requires_node():
     with pytest.raises(IllegalTransition):
-        advance(TaskRecord(), Step.ASK)
+        advance(TaskRecord(), Step.REQUEST)

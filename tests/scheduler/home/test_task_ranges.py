@@ -18,18 +18,18 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import PreviousAttempt, Result, TaskRecord
-from scheduler.model.task_range import LASTING_S, OF_ALL, OF_KEPT, RANGE_S, RANGES
+from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
 from sim.faults.plan import SHORT, FaultKinds, draw_plan
 from sim.faults.world import World, format_world, run_world
 from tests.scheduler.test_whole_cluster import SPEC, Cluster, plan
 
-TROUBLE = FaultKinds(
+FAULTS = FaultKinds(
     ranges=True, loss=True, duplicates=True, delays=True, partitions=True, agent_crashes=True, host_crashes=True,
     cancels=True, holds=True, drains=True, throttles=True, failing_exits=True,
 )  # fmt: skip
 
 
-class Ranging(Cluster):
+class RangeCluster(Cluster):
     """Nodes of four slots each, which offer these kinds of ranges; "" for one of an earlier release."""
 
     def __init__(self, *offers: str, run_mean_s: float = 0.03) -> None:
@@ -39,8 +39,8 @@ class Ranging(Cluster):
         self.run(5.0)
         self.checks = self.world.checks
 
-    def ask(self, event, home: str = "n1") -> None:
-        self.world.hosts[home].ask(event, lambda _: None)
+    def request(self, event, home: str = "n1") -> None:
+        self.world.hosts[home].request(event, lambda _: None)
         self.run(0.01)
 
     def tasks(self, job: int):
@@ -59,10 +59,10 @@ def array(count: int, throttle: int = 0, **facts: object) -> JobSpec:
     return msgspec.structs.replace(SPEC, **{"argv": SHORT, "array": ArrayRange(0, count - 1, 1, throttle), **facts})
 
 
-def test_each_task_has_one_attempt_and_result_for_a_small_part_of_the_messages():
+def test_ranges_give_each_task_one_attempt_and_result_with_fewer_messages():
     messages = {}
-    for offer in (OF_ALL, ""):
-        cluster = Ranging(offer, offer, offer)
+    for offer in (RANGES_FOR_ALL, ""):
+        cluster = RangeCluster(offer, offer, offer)
         job = cluster.submit("n1", array(600))
         cluster.run(20)
         assert cluster.counts(job) == {State.SUCCEEDED: 600}
@@ -70,66 +70,66 @@ def test_each_task_has_one_attempt_and_result_for_a_small_part_of_the_messages()
         assert ends == {(1, 1, 0)}
         assert (len(cluster.checks.started), cluster.checks.in_ranges) == (600, 600 * bool(offer))
         messages[offer] = cluster.world.figures()["messages"]
-    assert messages[OF_ALL] * 5 < messages[""]
+    assert messages[RANGES_FOR_ALL] * 5 < messages[""]
 
 
 @pytest.mark.parametrize(
     ("offer", "facts"),
     [
         ("", {}),
-        (OF_KEPT, {}),
-        (OF_ALL, {"on_lost": OnLost.FAIL}),
-        (OF_ALL, {"attached": True}),
-        (OF_ALL, {"limit": Resources(0, 1 << 30)}),
-        (OF_ALL, {"array": ArrayRange(0, 20)}),
+        (RANGES_FOR_REUSE, {}),
+        (RANGES_FOR_ALL, {"on_lost": OnLost.FAIL}),
+        (RANGES_FOR_ALL, {"attached": True}),
+        (RANGES_FOR_ALL, {"limit": Resources(0, 1 << 30)}),
+        (RANGES_FOR_ALL, {"array": ArrayRange(0, 20)}),
     ],
 )
-def test_tasks_come_alone_to_nodes_that_know_no_ranges_and_where_each_needs_care(offer, facts):
-    cluster = Ranging(OF_KEPT, offer)
+def test_ranges_are_not_used_for_unsupported_nodes_or_ineligible_jobs(offer, facts):
+    cluster = RangeCluster(RANGES_FOR_REUSE, offer)
     job = cluster.submit("n1", array(60, **facts))
     cluster.run(20)
     assert (cluster.agent("n1").job_state(job), cluster.checks.in_ranges) == (State.SUCCEEDED, 0)
 
 
-def test_long_tasks_leave_their_ranges_and_the_rest_waits_in_the_queue():
-    cluster = Ranging(OF_ALL, OF_ALL, run_mean_s=1e6)
+def test_long_tasks_leave_their_ranges_and_rest_returns_to_queue():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, run_mean_s=1e6)
     job = cluster.submit("n1", array(100, argv=("long",)))
     assert "each for its turn on n1, n2" in cluster.agent("n1").explain(job).summary
-    cluster.run(LASTING_S + 0.2)
+    cluster.run(LONG_RUNNING_S + 0.2)
     assert cluster.counts(job) == {State.RUNNING: 8, State.PENDING: 92}
     assert "cpu" in cluster.agent("n1").explain(job).summary
-    cluster.ask(CancelJob(job, 0.0, tasks=((0, 0),)))
+    cluster.request(CancelJob(job, 0.0, tasks=((0, 0),)))
     cluster.run(7)
     assert (cluster.running(), cluster.checks.in_ranges) == (8, 8), "the next one came alone"
 
 
-def test_a_job_of_a_better_rank_gets_a_slot_when_the_ranges_have_had_their_moment():
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_better_ranked_job_gets_slot_when_ranges_expire():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.submit("n1", array(100_000))
     cluster.run(3)
     urgent = cluster.submit("n2", msgspec.structs.replace(SPEC, priority=5))
-    cluster.run(RANGE_S + LASTING_S)
+    cluster.run(RANGE_S + LONG_RUNNING_S)
     assert any(id_.job == urgent for id_ in cluster.checks.started)
 
 
 @pytest.mark.parametrize("facts", [{"throttle": 3}, {"queueing": Queueing(licences={"tool": 1})}])
-def test_slots_count_for_throttles_and_quotas(facts):
-    cluster = Ranging(OF_ALL, OF_ALL)
-    cluster.ask(SetSetting("licence/tool", Licence(count=3), cluster.world.hosts["n1"].unix()))
-    job, most = cluster.submit("n1", array(400, **facts)), 0
+def test_slots_count_toward_throttles_and_quotas(facts):
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
+    cluster.request(SetSetting("licence/tool", Licence(count=3), cluster.world.hosts["n1"].unix()))
+    job, peak = cluster.submit("n1", array(400, **facts)), 0
     for _ in range(1000):
         cluster.run(0.01)
-        most = max(most, cluster.running())
-    assert (most, cluster.counts(job)) == (3, {State.SUCCEEDED: 400})
+        peak = max(peak, cluster.running())
+    assert (peak, cluster.counts(job)) == (3, {State.SUCCEEDED: 400})
     assert cluster.checks.in_ranges > 300
 
 
 @pytest.mark.parametrize("tasks", [(), ((5, 1999),)])
-def test_a_cancel_ends_ranges_at_once_and_what_had_begun_is_on_record(tasks):
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_cancel_stops_ranges_immediately_and_records_started_tasks(tasks):
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     job = cluster.submit("n1", array(2000))
     cluster.run(0.25)
-    cluster.ask(CancelJob(job, 0.0, tasks=tasks))
+    cluster.request(CancelJob(job, 0.0, tasks=tasks))
     begun = len(cluster.checks.started)
     cluster.run(10)
     assert len(cluster.checks.started) == begun
@@ -140,20 +140,20 @@ def test_a_cancel_ends_ranges_at_once_and_what_had_begun_is_on_record(tasks):
 
 
 @pytest.mark.parametrize("tasks", [(), ((100, 119),)])
-def test_what_is_held_comes_back_untouched(tasks):
-    cluster = Ranging(OF_ALL)
+def test_held_tasks_return_from_range_without_using_attempt(tasks):
+    cluster = RangeCluster(RANGES_FOR_ALL)
     job = cluster.submit("n1", array(120))
-    cluster.ask(HoldJob(job, tasks=tasks))
+    cluster.request(HoldJob(job, tasks=tasks))
     begun = len(cluster.checks.started)
     cluster.run(10)
     assert len(cluster.checks.started) == (100 if tasks else begun)
-    cluster.ask(ReleaseJob(job))
+    cluster.request(ReleaseJob(job))
     cluster.run(10)
     assert Counter((task.state, task.attempt) for task in cluster.tasks(job).values()) == {(State.SUCCEEDED, 1): 120}
 
 
-def test_idle_nodes_get_the_untouched_end_of_a_slow_ones_range():
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_idle_node_steals_unstarted_tail_of_slow_range():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     for name, run_s in (("n1", 0.005), ("n2", 0.2)):
         host = cluster.world.hosts[name]
         host.draw_run = lambda allocation, draw=host.draw_run, run_s=run_s: (run_s, draw(allocation)[1])
@@ -163,8 +163,8 @@ def test_idle_nodes_get_the_untouched_end_of_a_slow_ones_range():
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
-def test_an_agent_that_is_killed_in_the_middle_has_no_task_run_twice(name):
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_agent_crash_during_range_runs_no_task_twice(name):
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     job = cluster.submit("n1", array(300))
     cluster.run(0.25)
     cluster.world.hosts[name].crash()
@@ -174,8 +174,8 @@ def test_an_agent_that_is_killed_in_the_middle_has_no_task_run_twice(name):
     assert (cluster.counts(job), len(cluster.checks.started)) == ({State.SUCCEEDED: 300}, 300)
 
 
-def test_a_range_for_an_agent_that_has_restarted_unheard_uses_up_no_attempt(monkeypatch):
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_range_sent_to_earlier_boot_uses_no_attempt(monkeypatch):
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n2"].crash()
     cluster.world.hosts["n2"].start()
     cluster.run(5)
@@ -186,53 +186,53 @@ def test_a_range_for_an_agent_that_has_restarted_unheard_uses_up_no_attempt(monk
     assert Counter(task.attempt for task in cluster.tasks(job).values())[1] > 90
 
 
-def test_of_a_lost_nodes_range_the_unfinished_run_elsewhere_at_the_cost_of_no_try():
-    cluster = Ranging(OF_ALL, OF_ALL)
+def test_unfinished_tasks_of_failed_node_rerun_without_using_a_try():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     job = cluster.submit("n1", array(200, attempts_max=1))
     cluster.run(0.25)
     finished = {index for index, task in cluster.tasks(job).items() if task.node == "n2"}
-    cluster.world.stand_ins.lose(cluster.world.hosts["n2"])
+    cluster.world.failovers.lose(cluster.world.hosts["n2"])
     cluster.run(120)
     assert cluster.counts(job) == {State.SUCCEEDED: 200}
     assert finished
     assert not finished & {id_.index for id_ in cluster.checks.started if id_.attempt > 1}
 
 
-def test_a_drained_node_begins_no_more_and_sends_away_what_lasts():
-    cluster = Ranging(OF_ALL, OF_ALL, run_mean_s=1e6)
+def test_drained_node_starts_no_more_tasks_and_evicts_long_ones():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, run_mean_s=1e6)
     cluster.submit("n1", array(100, argv=("long",), stop_grace_s=0.0))
-    cluster.ask(Drain(0.0, cluster.world.hosts["n2"].unix()), "n2")
+    cluster.request(Drain(0.0, cluster.world.hosts["n2"].unix()), "n2")
     cluster.run(3)
     assert (cluster.running(), cluster.agent("n2").parts.executor.capacity.containers) == (4, 0)
 
 
-def troubled(seed: int):
-    return run_world(seed, plan=draw_plan(seed, nodes=3, homes=2, jobs=4, features=TROUBLE))
+def run_with_faults(seed: int):
+    return run_world(seed, plan=draw_plan(seed, nodes=3, homes=2, jobs=4, features=FAULTS))
 
 
 @pytest.mark.parametrize("batch", range(2))
-def test_ranges_keep_the_promises_in_fault_worlds(batch):
-    results = [troubled(seed) for seed in range(batch * 8, batch * 8 + 8)]
+def test_ranges_keep_invariants_under_fault_injection(batch):
+    results = [run_with_faults(seed) for seed in range(batch * 8, batch * 8 + 8)]
     assert not [format_world(result) for result in results if not result.passed]
     assert sum(result.figures["in ranges"] for result in results) > 500
 
 
-def test_the_ranges_of_a_lost_ledger_are_in_nobodys_way():
+def test_ranges_of_lost_ledger_do_not_block_other_messages():
     """What nobody took filled the window of all that a node had to tell their home."""
     assert run_world(104).passed
 
 
 @pytest.mark.parametrize(
     ("name", "stand_in"),
-    [("_give_up", lambda self, *words: self._give_back(*words[:-1])), ("restore", lambda *_: None)],
+    [("_give_up", lambda self, *words: self._return_unstarted(*words[:-1])), ("restore", lambda *_: None)],
 )
-def test_fault_worlds_find_tasks_that_are_taken_for_untouched_and_have_run(monkeypatch, name, stand_in):
+def test_fault_injection_detects_started_tasks_treated_as_unstarted(monkeypatch, name, stand_in):
     monkeypatch.setattr(HomeRanges, name, stand_in)
-    assert any(not troubled(seed).passed for seed in range(16))
+    assert any(not run_with_faults(seed).passed for seed in range(16))
 
 
 @pytest.mark.parametrize("seed", [None, 1], ids=["in order", "in any order"])
-def test_the_records_of_a_large_array_are_all_there_in_few_bytes_each(seed):
+def test_packed_records_of_large_array_are_complete_and_compact(seed):
     draw = random.Random(0).randrange
 
     def done(index):
@@ -255,8 +255,8 @@ def test_the_records_of_a_large_array_are_all_there_in_few_bytes_each(seed):
     assert taken_bytes < 45 * len(records)
 
 
-def test_a_range_for_an_agent_that_had_just_died_is_worked_off_elsewhere():
-    cluster = Ranging(OF_ALL, OF_ALL, OF_ALL)
+def test_range_sent_to_crashed_agent_is_completed_elsewhere():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n3"].crash()
     job = cluster.submit("n1", array(600))
     assert "n3" in {each.node for each in cluster.agent("n1").parts.home.job(job).ranges.values()}

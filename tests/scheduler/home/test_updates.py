@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from scheduler.model.actions import UpdateContainer
-from scheduler.model.errors import ForOperators, InvalidSpec, NotPossible
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import ContainerStarted, ContainerUpdated, ResourcesMeasured, SetSetting, UpdateJob
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.messages import UpdateTasks
@@ -27,18 +27,20 @@ LONG = 10_000.0
 
 def amend(cluster: Cluster, home: str, job: int, index: int | None = None, **changes: object) -> object:
     """Ask for a change and let it go its way; return how it went, or the refusal to begin with."""
-    answers: list[object] = []
+    responses: list[object] = []
     spec: JobSpec = msgspec.structs.replace(cluster.agent(home).job(job).spec, **changes)
-    cluster.world.hosts[home].ask(UpdateJob(job, spec, () if index is None else ((index, index),)), answers.append)
+    cluster.world.hosts[home].request(
+        UpdateJob(job, spec, () if index is None else ((index, index),)), responses.append
+    )
     cluster.run(1.0)
-    return cluster.agent(home).update_status(job) if answers else None
+    return cluster.agent(home).update_status(job) if responses else None
 
 
 def committed(cluster: Cluster) -> int:
     return sum(node.report.committed.memory_bytes for node in cluster.agent("n1").nodes() if node.report)
 
 
-def specs(cluster: Cluster, job: int) -> set[int]:
+def container_memory_mib(cluster: Cluster, job: int) -> set[int]:
     """The memory that the live containers of a job really have."""
     return {
         container.allocation.spec.request.memory_bytes // MIB
@@ -53,20 +55,20 @@ def running(cluster: Cluster, job: int) -> int:
     return sum(id_.job == job and container.result is None for id_, container in containers)
 
 
-def test_a_running_job_gets_its_new_limits_and_the_node_books_them() -> None:
+def test_running_job_gets_new_limits_and_node_commits_them() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1")
     cluster.run(2.0)
     outcome = amend(cluster, "n1", job, request=Resources(500, 128 * MIB), pids_max=9)
     assert (outcome.done, outcome.tasks, outcome.refusals) == (True, 1, ())
-    assert specs(cluster, job) == {128}
+    assert container_memory_mib(cluster, job) == {128}
     assert committed(cluster) == 128 * MIB
     assert cluster.agent("n1").job(job).spec.pids_max == 9
     amend(cluster, "n1", job, request=Resources(250, 64 * MIB))
     assert committed(cluster) == 64 * MIB
 
 
-def test_how_many_run_at_once_and_who_goes_first_are_changed_whatever_runs() -> None:
+def test_throttle_and_priority_can_change_while_tasks_run() -> None:
     cluster = Cluster(run_mean_s=LONG)
     small = msgspec.structs.replace(SPEC, request=Resources(100, MIB))
     job = cluster.submit("n1", msgspec.structs.replace(small, array=ArrayRange(0, 5, 1, 2)))
@@ -80,12 +82,12 @@ def test_how_many_run_at_once_and_who_goes_first_are_changed_whatever_runs() -> 
     assert cluster.agent("n1").job(job).spec.priority == 7
 
 
-class Timed(Cluster):
+class TimeLimitCluster(Cluster):
     """Its job runs for ever, but for a limit of 100 s. `able`: whether its nodes' release can change that."""
 
-    def __init__(self, *, able: bool = True, **fields: object) -> None:
+    def __init__(self, *, supported: bool = True, **fields: object) -> None:
         super().__init__(run_mean_s=1e9)
-        for host in self.world.hosts.values() if able else ():
+        for host in self.world.hosts.values() if supported else ():
             host.labels = (*host.labels, (LIMITS, TIME))
             host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
         self.run(3.0)
@@ -93,18 +95,18 @@ class Timed(Cluster):
         self.job = self.submit("n1", msgspec.structs.replace(SPEC, time_limit_s=100.0, **fields))
         self.run(3.0)
 
-    def order(self, limit_s: float | None, *tasks: int, operator: bool = True) -> UpdateJob:
+    def update_event(self, limit_s: float | None, *tasks: int, operator: bool = True) -> UpdateJob:
         spec = msgspec.structs.replace(self.agent("n1").job(self.job).spec, time_limit_s=limit_s)
-        return UpdateJob(self.job, spec, tuple((each, each) for each in tasks), timed=True, operator=operator)
+        return UpdateJob(self.job, spec, tuple((each, each) for each in tasks), sets_time_limit=True, operator=operator)
 
-    def give(self, order: UpdateJob) -> None:
-        self.world.hosts["n1"].ask(order, lambda _: None)
+    def apply(self, update_event: UpdateJob) -> None:
+        self.world.hosts["n1"].request(update_event, lambda _: None)
         self.run(1.0)
         outcome = self.agent("n1").update_status(self.job)
         assert (outcome.done, outcome.refusals) == (True, ())
 
-    def try_at_once(self, order: UpdateJob) -> None:
-        self.agent("n1").handle(self.world.hosts["n1"].clock(), order)
+    def handle_directly(self, update_event: UpdateJob) -> None:
+        self.agent("n1").handle(self.world.hosts["n1"].clock(), update_event)
 
     def ran_s(self) -> list[float]:
         self.run(1000.0)
@@ -113,39 +115,39 @@ class Timed(Cluster):
 
     def planned_ends_s(self) -> list[float]:
         reports = (node.report for node in self.agent("n1").nodes())
-        return [(end.at_ms - report.clock_ms) / 1000 for report in reports for end in report.ends]
+        return [(end.at_ms - report.clock_ms) / 1000 for report in reports for end in report.stop_events]
 
 
-def test_an_operator_gives_all_nodes_of_a_job_more_time_and_the_queue_plans_by_it() -> None:
-    cluster = Timed(gang=Gang(nodes=2))
-    cluster.give(cluster.order(700.0))
+def test_operator_extends_time_limit_on_all_nodes_and_queue_uses_it() -> None:
+    cluster = TimeLimitCluster(gang=Gang(nodes=2))
+    cluster.apply(cluster.update_event(700.0))
     cluster.run(3.0)
     assert cluster.planned_ends_s() == [pytest.approx(700, abs=30)] * 2
     assert cluster.ran_s() == [700, 700]
 
 
-def test_owners_shorten_the_time_of_what_runs_and_lengthen_that_of_what_waits() -> None:
-    cluster = Timed()
+def test_owner_can_shorten_running_job_and_extend_only_pending_job() -> None:
+    cluster = TimeLimitCluster()
     for longer_s in (101.0, None):
-        with pytest.raises(ForOperators, match="has 100 s"):
-            cluster.try_at_once(cluster.order(longer_s, operator=False))
-    cluster.give(cluster.order(50.0, operator=False))
+        with pytest.raises(OperatorRequired, match="has 100 s"):
+            cluster.handle_directly(cluster.update_event(longer_s, operator=False))
+    cluster.apply(cluster.update_event(50.0, operator=False))
     assert cluster.ran_s() == [50]
-    waiting = Timed(request=Resources(100_000, MIB))
-    waiting.give(waiting.order(500.0, operator=False))
+    waiting = TimeLimitCluster(request=Resources(100_000, MIB))
+    waiting.apply(waiting.update_event(500.0, operator=False))
     assert waiting.agent("n1").job(waiting.job).spec.time_limit_s == 500.0
 
 
-def test_a_time_limit_that_has_passed_ends_a_task_and_is_no_refusal() -> None:
-    cluster = Timed()
-    cluster.give(cluster.order(1.0))
+def test_time_limit_in_the_past_times_task_out() -> None:
+    cluster = TimeLimitCluster()
+    cluster.apply(cluster.update_event(1.0))
     job = cluster.agent("n1").job(cluster.job)
     assert (job.spec.time_limit_s, job.tasks[0].result.timed_out) == (1.0, True)
 
 
-def test_an_element_keeps_a_time_of_its_own_through_other_changes_and_restarts_of_its_home() -> None:
-    cluster = Timed(array=ArrayRange(0, 1))
-    cluster.give(cluster.order(300.0, 1))
+def test_element_time_limit_survives_other_updates_and_home_restart() -> None:
+    cluster = TimeLimitCluster(array=ArrayRange(0, 1))
+    cluster.apply(cluster.update_event(300.0, 1))
     cluster.world.hosts["n1"].crash()
     cluster.world.hosts["n1"].start()
     cluster.run(15.0)
@@ -154,24 +156,24 @@ def test_an_element_keeps_a_time_of_its_own_through_other_changes_and_restarts_o
     assert cluster.ran_s() == [100, 300]
 
 
-def test_only_operators_pass_the_time_limit_of_a_partition() -> None:
-    cluster = Timed()
+def test_only_operator_can_exceed_partition_time_limit() -> None:
+    cluster = TimeLimitCluster()
     cluster.world.hosts["n1"].post(SetSetting("partition/short", Partition(time_limit_max_s=200.0), 1.0))
     cluster.run(1.0)
     cluster.job = cluster.submit("n1", msgspec.structs.replace(SPEC, queueing=Queueing(partition="short", hold=True)))
     with pytest.raises(InvalidSpec, match="at most 200 s"):
-        cluster.try_at_once(cluster.order(500.0, operator=False))
-    cluster.give(cluster.order(500.0))
-    cluster.give(cluster.order(400.0, operator=False))
+        cluster.handle_directly(cluster.update_event(500.0, operator=False))
+    cluster.apply(cluster.update_event(500.0))
+    cluster.apply(cluster.update_event(400.0, operator=False))
 
 
-def test_a_node_of_an_earlier_release_is_not_told_of_another_time_limit() -> None:
-    cluster = Timed(able=False)
-    with pytest.raises(NotPossible, match=r"runs on n\d, whose release can't change the time limit"):
-        cluster.try_at_once(cluster.order(700.0))
+def test_time_limit_update_is_refused_for_node_of_earlier_release() -> None:
+    cluster = TimeLimitCluster(supported=False)
+    with pytest.raises(OperationNotAllowed, match=r"runs on n\d, whose release can't change the time limit"):
+        cluster.handle_directly(cluster.update_event(700.0))
 
 
-def test_what_does_not_fit_is_refused_by_its_dimension_and_nothing_changes() -> None:
+def test_update_that_does_not_fit_is_refused_with_dimension() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1")
     cluster.run(2.0)
@@ -180,12 +182,12 @@ def test_what_does_not_fit_is_refused_by_its_dimension_and_nothing_changes() -> 
     (refusal,) = outcome.refusals
     assert "memory" in refusal
     assert "needs" in refusal
-    assert specs(cluster, job) == {64}
+    assert container_memory_mib(cluster, job) == {64}
     assert cluster.agent("n1").job(job).spec.request == SPEC.request
     assert committed(cluster) == 64 * MIB
 
 
-def test_what_the_runtime_refuses_is_told_and_the_booking_goes_back() -> None:
+def test_runtime_refusal_is_reported_and_commitment_is_reverted() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1")
     cluster.run(2.0)
@@ -195,7 +197,7 @@ def test_what_the_runtime_refuses_is_told_and_the_booking_goes_back() -> None:
     assert cluster.agent("n1").job(job).spec.request == SPEC.request
 
 
-def test_what_a_node_can_not_do_is_refused_in_words() -> None:
+def test_unsupported_limit_is_refused_with_reason() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1")
     cluster.run(2.0)
@@ -203,44 +205,44 @@ def test_what_a_node_can_not_do_is_refused_in_words() -> None:
     assert "no swappiness" in outcome.refusals[0]
 
 
-def test_when_one_task_refuses_the_others_go_back() -> None:
+def test_update_is_rolled_back_on_all_tasks_if_one_refuses() -> None:
     cluster = Cluster(nodes=2, run_mean_s=LONG)
     job = cluster.submit("n1", msgspec.structs.replace(SPEC, array=ArrayRange(0, 3), request=Resources(400, 64 * MIB)))
     cluster.run(3.0)
     filler = cluster.submit("n1", msgspec.structs.replace(SPEC, request=Resources(100, 800 * MIB)))
     cluster.run(3.0)
-    assert specs(cluster, filler) == {800}
+    assert container_memory_mib(cluster, filler) == {800}
     before = committed(cluster)
     outcome = amend(cluster, "n1", job, request=Resources(400, 200 * MIB))
     assert outcome.done
     assert outcome.refusals
-    assert specs(cluster, job) == {64}
+    assert container_memory_mib(cluster, job) == {64}
     assert committed(cluster) == before
     assert cluster.agent("n1").job(job).spec.request.memory_bytes == 64 * MIB
 
 
-def test_one_task_can_be_changed_alone_and_the_job_stays_as_it_is() -> None:
+def test_updating_one_task_leaves_job_spec_unchanged() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1", msgspec.structs.replace(SPEC, array=ArrayRange(0, 1)))
     cluster.run(2.0)
     outcome = amend(cluster, "n1", job, index=1, request=Resources(250, 128 * MIB))
     assert (outcome.done, outcome.tasks) == (True, 1)
-    assert specs(cluster, job) == {64, 128}
+    assert container_memory_mib(cluster, job) == {64, 128}
     assert cluster.agent("n1").job(job).spec.request == SPEC.request
 
 
-def test_a_job_that_waits_is_changed_at_once_and_placed_by_its_new_request() -> None:
+def test_pending_job_is_updated_immediately_and_placed_by_new_request() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1", msgspec.structs.replace(SPEC, request=Resources(250, 9999 * MIB)))
     cluster.run(2.0)
-    assert specs(cluster, job) == set()
+    assert container_memory_mib(cluster, job) == set()
     outcome = amend(cluster, "n1", job, request=SPEC.request)
     assert (outcome.done, outcome.tasks) == (True, 0)
     cluster.run(5.0)
-    assert specs(cluster, job) == {64}
+    assert container_memory_mib(cluster, job) == {64}
 
 
-def test_a_node_that_does_not_answer_counts_as_a_refusal() -> None:
+def test_unresponsive_node_counts_as_refusal() -> None:
     cluster = Cluster(run_mean_s=LONG)
     job = cluster.submit("n1")
     cluster.run(2.0)
@@ -264,34 +266,34 @@ def test_a_node_that_does_not_answer_counts_as_a_refusal() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_is_changed_no_node_passes_what_it_permits(seed: int) -> None:
-    chance = random.Random(seed)
+def test_random_updates_never_exceed_permitted_capacity(seed: int) -> None:
+    rng = random.Random(seed)
     cluster = Cluster(nodes=3, run_mean_s=8.0)
     jobs: list[tuple[str, int]] = []
     for _ in range(40):
-        home = f"n{chance.randint(1, 3)}"
-        if chance.random() < 0.4 or not jobs:
-            array = ArrayRange(0, chance.randint(0, 3)) if chance.random() < 0.5 else None
+        home = f"n{rng.randint(1, 3)}"
+        if rng.random() < 0.4 or not jobs:
+            array = ArrayRange(0, rng.randint(0, 3)) if rng.random() < 0.5 else None
             jobs.append((home, cluster.submit(home, msgspec.structs.replace(SPEC, array=array))))
         else:
-            owner, job = chance.choice(jobs)
-            request = Resources(chance.randint(50, 600), chance.randint(16, 500) * MIB)
+            owner, job = rng.choice(jobs)
+            request = Resources(rng.randint(50, 600), rng.randint(16, 500) * MIB)
             spec = msgspec.structs.replace(cluster.agent(owner).job(job).spec, request=request)
-            cluster.world.hosts[owner].ask(UpdateJob(job, spec), lambda _: None)
-        cluster.run(chance.uniform(0.0, 1.0))  # its checkers look at every container
+            cluster.world.hosts[owner].request(UpdateJob(job, spec), lambda _: None)
+        cluster.run(rng.uniform(0.0, 1.0))  # its checkers look at every container
     cluster.run(300.0)
     assert committed(cluster) == 0, f"seed {seed}"
 
 
-def test_a_late_word_of_a_former_change_does_not_undo_the_last_one() -> None:
+def test_late_older_update_does_not_undo_newer_one() -> None:
     node, id_ = Node(), AllocationId(1001, 0, 1)
     node.admit(id_, spec(100))
-    node.give(ContainerStarted(id_, 1.0))
+    node.handle(ContainerStarted(id_, 1.0))
     for revision, cpu in ((1, 200), (2, 300), (1, 200)):
-        order = UpdateTasks(1001, revision, spec(cpu), ((0, 1),))
-        for action in node.hear("n1", order):
+        command = UpdateTasks(1001, revision, spec(cpu), ((0, 1),))
+        for action in node.receive("n1", command):
             if isinstance(action, UpdateContainer):
-                node.give(ContainerUpdated(id_, action.revision, ""))
+                node.handle(ContainerUpdated(id_, action.revision, ""))
     assert [each.allocation.spec.request.cpu_milli for each in node.actions if isinstance(each, UpdateContainer)] == [
         200,
         300,

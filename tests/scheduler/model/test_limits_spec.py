@@ -16,7 +16,7 @@ PLAIN = {"limits": "cpuset,hugetlb-2MB"}
 TWO_CORES = {**PLAIN, "max.core": "1", "max.memory-node": "0"}
 
 
-def asking(limits: Limits) -> JobSpec:
+def spec_with(limits: Limits) -> JobSpec:
     return JobSpec("a", ("true",), Resources(1, 1), limits=limits)
 
 
@@ -27,23 +27,23 @@ def asking(limits: Limits) -> JobSpec:
         (Limits(memory_nodes="1"), "it has no memory node 1"),
     ],
 )
-def test_a_node_without_the_cores_or_memory_nodes_asked_for_is_avoided(limits: Limits, said: str) -> None:
-    asked = requirements(asking(limits))
-    lacking = first_unmet(asked, TWO_CORES)
+def test_node_without_requested_cores_or_memory_nodes_is_excluded(limits: Limits, said: str) -> None:
+    required = requirements(spec_with(limits))
+    lacking = first_unmet(required, TWO_CORES)
     assert lacking is not None
     assert describe_missing(lacking) == said
-    assert first_unmet(requirements(asking(Limits(cores="0-1", memory_nodes="0"))), TWO_CORES) is None
-    assert first_unmet(asked, PLAIN) is None, "a node that does not say how many it has finds out at the start"
+    assert first_unmet(requirements(spec_with(Limits(cores="0-1", memory_nodes="0"))), TWO_CORES) is None
+    assert first_unmet(required, PLAIN) is None, "a node that does not say how many it has finds out at the start"
 
 
 @pytest.mark.parametrize("size_bytes", [-1, 3 << 20, (2 << 20) + 1, 1 << 62])
-def test_huge_pages_come_whole(size_bytes: int) -> None:
+def test_huge_page_size_must_be_valid_multiple_of_page(size_bytes: int) -> None:
     check(Limits(huge_pages=(HugePages(page="2MB", bytes=4 << 20),)))
     with pytest.raises(InvalidSpec, match=r"limits\.huge_pages\.bytes"):
         check(Limits(huge_pages=(HugePages(page="2MB", bytes=size_bytes),)))
 
 
-def test_a_cpu_limit_is_no_less_than_the_kernel_takes_for_its_period() -> None:
+def test_cpu_limit_below_kernel_minimum_quota_is_rejected() -> None:
     """The least quota is a millisecond."""
     for cpu_milli, period_us in ((50, 10_000), (999, 1_000)):
         spec = JobSpec(

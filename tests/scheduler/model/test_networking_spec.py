@@ -40,13 +40,13 @@ from scheduler.placement.requirements import requirements
         ({"traffic_class": "1:10"}, "networking.traffic_class"),
     ],
 )
-def test_a_wrong_field_is_named(fields: dict[str, Any], named: str) -> None:
+def test_invalid_field_is_named_in_error(fields: dict[str, Any], named: str) -> None:
     with pytest.raises(InvalidSpec, match=named):
         check(Networking(**fields))
 
 
-def test_what_is_asked_for_is_what_a_node_must_have() -> None:
-    asked = Networking(
+def test_network_options_become_node_requirements() -> None:
+    requested = Networking(
         publish=(Publish(port=80),),
         rate_in=5_000,
         networks=("storage",),
@@ -54,9 +54,11 @@ def test_what_is_asked_for_is_what_a_node_must_have() -> None:
         ipv6=True,
         mac="02:00:00:00:00:01",
     )
-    check(asked)
+    check(requested)
     job = JobSpec("a", ("true",), Resources(1, 1 << 20))
-    assert [(each.label, *each.values) for each in requirements(msgspec.structs.replace(job, networking=asked))] == [
+    assert [
+        (each.label, *each.values) for each in requirements(msgspec.structs.replace(job, networking=requested))
+    ] == [
         ("network", "publish"),
         ("network", "rates"),
         ("network", "mac"),
@@ -67,23 +69,23 @@ def test_what_is_asked_for_is_what_a_node_must_have() -> None:
     assert requirements(job) == ()
 
 
-def test_ports_are_read_as_users_of_containers_write_them() -> None:
+def test_published_ports_use_docker_syntax() -> None:
     assert published("8080:80") == {"port": 80, "host_port": 8080}
     assert published("53/udp") == {"port": 53, "protocol": "udp"}
 
 
-def test_only_a_gang_can_share_a_network_and_only_where_nodes_can() -> None:
+def test_shared_network_requires_gang_and_node_support() -> None:
     alone = JobSpec("a", ("true",), Resources(1, 1 << 20), network="shared")
     with pytest.raises(InvalidSpec, match="only a gang's tasks"):
         validate(alone)
     gang = msgspec.structs.replace(alone, gang=Gang(nodes=2, tasks_per_node=2))
     validate(gang)
-    (asked,) = requirements(gang)
-    assert (asked.label, asked.values) == ("network", ("shared",))
+    (requested,) = requirements(gang)
+    assert (requested.label, requested.values) == ("network", ("shared",))
     assert requirements(msgspec.structs.replace(gang, network="bridge")) == ()
 
 
-def test_only_an_arrays_tasks_without_a_network_follow_each_other_in_one_container() -> None:
+def test_container_reuse_requires_array_without_network() -> None:
     array = JobSpec("a", ("true",), Resources(1, 1 << 20), array=ArrayRange(0, 9), network="none", reuse=True)
     validate(array)
     for wrong in ({"array": None}, {"network": "bridge"}):

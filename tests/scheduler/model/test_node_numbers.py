@@ -17,27 +17,27 @@ def claim(node: str, number: int, *, boot_epoch: int = 1, unsettled: bool = True
     return NumberClaim(unsettled, boot_epoch, node, number)
 
 
-def test_the_first_node_takes_number_one() -> None:
+def test_first_node_takes_number_one() -> None:
     assert choose_number(claim("a", 0), {}) == 1
 
 
-def test_a_newcomer_takes_the_smallest_free_number() -> None:
+def test_new_node_takes_smallest_free_number() -> None:
     assert choose_number(claim("c", 0), {"a": claim("a", 1), "b": claim("b", 3)}) == 2
 
 
-def test_of_two_equal_claims_the_earlier_boot_keeps_it() -> None:
+def test_earlier_boot_wins_conflicting_claim() -> None:
     early, late = claim("b", 1, boot_epoch=10), claim("a", 1, boot_epoch=11)
     assert choose_number(early, {"a": late}) == 1
     assert choose_number(late, {"b": early}) == 2
 
 
-def test_a_settled_claim_beats_an_earlier_boot() -> None:
+def test_settled_claim_beats_earlier_boot() -> None:
     settled = claim("z", 1, boot_epoch=99, unsettled=False)
     assert choose_number(settled, {"a": claim("a", 1, boot_epoch=1)}) == 1
 
 
 @given(st.integers(0, 2**32))
-def test_nodes_that_start_at_once_end_with_different_numbers(seed: int) -> None:
+def test_concurrently_starting_nodes_converge_to_distinct_numbers(seed: int) -> None:
     rng = random.Random(seed)
     claims = {f"n{i}": claim(f"n{i}", 0, boot_epoch=rng.randrange(3)) for i in range(8)}
     for _ in range(16):
@@ -48,14 +48,14 @@ def test_nodes_that_start_at_once_end_with_different_numbers(seed: int) -> None:
     assert sorted(numbers) == list(range(1, 9)), f"seed {seed}: {numbers}"
 
 
-def test_a_number_of_a_node_that_is_away_is_taken_last_and_the_longest_silent_ones_first() -> None:
+def test_numbers_of_absent_nodes_are_reused_last_and_oldest_first() -> None:
     assert choose_number(claim("c", 0), {"a": claim("a", 1)}, former=[2, 3]) == 4
-    everybody = {f"n{number}": claim(f"n{number}", number) for number in range(4, 1000)}
-    assert choose_number(claim("c", 0), everybody, former=[3, 1, 2]) == 1000
-    assert choose_number(claim("c", 0), everybody, former=[3, 1, 2, 1000], highest=SHORT_NUMBER_MAX) == 3
+    all_claims = {f"n{number}": claim(f"n{number}", number) for number in range(4, 1000)}
+    assert choose_number(claim("c", 0), all_claims, former=[3, 1, 2]) == 1000
+    assert choose_number(claim("c", 0), all_claims, former=[3, 1, 2, 1000], highest=SHORT_NUMBER_MAX) == 3
 
 
-def test_ids_of_one_number_lead_to_the_home_that_gave_them_out() -> None:
+def test_ids_with_shared_node_number_resolve_to_issuing_home() -> None:
     """Two nodes had number 2: n2 from the beginning, n3 while n2 was away."""
     index = HomeIndex()
     index.set("n1", 1, ())
@@ -71,7 +71,7 @@ def test_ids_of_one_number_lead_to_the_home_that_gave_them_out() -> None:
 
 
 @pytest.mark.parametrize("names", [("old", "new"), ("new", "old")])
-def test_the_jobs_of_a_host_with_another_name_are_asked_of_it_by_that_name(names: tuple[str, str]) -> None:
+def test_jobs_of_renamed_host_resolve_to_new_name(names: tuple[str, str]) -> None:
     """The node of its old name is remembered for a while: up to a day."""
     index = HomeIndex()
     for name in names:
@@ -80,9 +80,9 @@ def test_the_jobs_of_a_host_with_another_name_are_asked_of_it_by_that_name(names
 
 
 @pytest.mark.parametrize("names", [("n2", "copy"), ("copy", "n2")])
-def test_jobs_that_a_copy_of_a_homes_directory_does_not_know_are_asked_of_the_home(names: tuple[str, str]) -> None:
+def test_jobs_unknown_to_copied_data_directory_resolve_to_original_home(names: tuple[str, str]) -> None:
     index = HomeIndex()
-    said = {"n2": (Timeline("a"),), "copy": (Timeline("b", 5000), Timeline("a", 1, 20))}
+    timelines = {"n2": (Timeline("a"),), "copy": (Timeline("b", 5000), Timeline("a", 1, 20))}
     for name in names:
-        index.set(name, 2, said[name], boot_epoch=8 if name == "copy" else 7)
+        index.set(name, 2, timelines[name], boot_epoch=8 if name == "copy" else 7)
     assert [index.home_of(each) for each in (20_002, 21_002, 4999_002, 5000_002)] == ["copy", "n2", "n2", "copy"]

@@ -12,7 +12,7 @@ from scheduler.model.messages import Admit, Admitted, Ended, Reserved, Started, 
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
-from scheduler.model.spec.script import TEXT_BYTES_MAX, Script, file_name
+from scheduler.model.spec.script import TEXT_BYTES_MAX, Script, expand_file_pattern
 from scheduler.model.spec.user import HostUser
 from scheduler.model.task import Result
 from scheduler.model.validate import validate
@@ -42,8 +42,8 @@ def spec(**fields: object) -> JobSpec:
         ("", ""),
     ],
 )
-def test_placeholders_are_filled_in_as_slurm_does(pattern: str, name: str) -> None:
-    assert file_name(pattern, VALUES) == name
+def test_file_name_placeholders_expand_as_in_slurm(pattern: str, name: str) -> None:
+    assert expand_file_pattern(pattern, VALUES) == name
 
 
 @pytest.mark.parametrize(
@@ -66,29 +66,29 @@ def test_placeholders_are_filled_in_as_slurm_does(pattern: str, name: str) -> No
         ({"user": HostUser(name="root", uid=0, gid=0)}, "user"),
     ],
 )
-def test_a_wrong_script_or_user_is_refused_by_field(fields: dict[str, object], field: str) -> None:
+def test_invalid_script_or_user_is_rejected_with_field_name(fields: dict[str, object], field: str) -> None:
     with pytest.raises(InvalidSpec) as refused:
         validate(spec(**fields))
     assert refused.value.field == field
 
 
-def test_a_large_script_is_no_large_spec() -> None:
+def test_script_size_does_not_count_toward_spec_limit() -> None:
     validate(spec(script=Script(text=TEXT + "#" * 1_000_000)))
 
 
-def test_a_large_script_stays_at_home_until_it_is_needed() -> None:
-    home = Home(scripts_bytes_max=1 << 20)
+def test_large_script_stays_on_home_until_fetched() -> None:
+    home = ScriptHome(scripts_bytes_max=1 << 20)
     text = TEXT + "#" * 600_000
     job = home.submit(argv=(), script=Script(text=text))
-    (asked,) = [item for _, item in home.said if isinstance(item, Admit)]
-    assert asked.spec.script == Script(text_at_home=True)
+    (admit,) = [item for _, item in home.sent if isinstance(item, Admit)]
+    assert admit.spec.script == Script(text_at_home=True)
     assert home.machine.script(job) == text
     with pytest.raises(Overloaded, match="scripts"):
         home.submit(argv=(), script=Script(text=text))
     home.submit(argv=(), script=Script(text=TEXT))
 
 
-def test_only_nodes_that_say_so_are_asked() -> None:
+def test_script_job_requires_nodes_that_allow_scripts() -> None:
     needed = {each.values for each in requirements(spec(user=ANA, image="host"))}
     assert needed == {("users",), ("scripts",), ("files",)}
     (one,) = requirements(spec())
@@ -96,30 +96,30 @@ def test_only_nodes_that_say_so_are_asked() -> None:
     assert requirements(spec(script=None, argv=("true",))) == ()
 
 
-class Home(Dispatcher):
+class ScriptHome(Dispatcher):
     """Its nodes take scripts."""
 
     def up(self, name: str) -> None:
         labels = (("host", "files,scripts,users"),)
-        self.give(MemberUp(name, int(name[1:]), 1))
+        self.handle(MemberUp(name, int(name[1:]), 1))
         report = Report(name, int(name[1:]), 1, int(self.now * 1000) + 1, CAPACITY, CAPACITY, labels=labels)
-        self.give(GossipReceived(name, "report", encode_gossip(report)))
+        self.handle(GossipReceived(name, "report", encode_gossip(report)))
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, State.SUCCEEDED), (3, State.FAILED)])
-def test_a_gangs_others_end_with_the_script_in_its_first_task(code: int, state: State) -> None:
-    home = Home()
+def test_gang_stops_when_script_in_first_task_exits(code: int, state: State) -> None:
+    home = ScriptHome()
     job = home.submit(argv=(), script=Script(text=TEXT), gang=Gang(nodes=2))
-    members = home.asked()
+    members = home.requested_attempts()
     assert [id_.index for _, id_ in members] == [0, 1]
     for node, id_ in members:
-        home.hear(node, Reserved(job, ((id_.index, id_.attempt),)))
+        home.receive(node, Reserved(job, ((id_.index, id_.attempt),)))
     for node, id_ in members:
-        home.hear(node, Admitted(job, ((id_.index, id_.attempt),)), Started(id_))
+        home.receive(node, Admitted(job, ((id_.index, id_.attempt),)), Started(id_))
     (node, first), (other, second) = members
-    said = home.hear(node, Ended(first, Result(exit_code=code, started_unix_s=1.0, ended_unix_s=2.0)))
-    assert (other, second) in [(to, item.id) for to, item in said if isinstance(item, Stop)]
-    home.hear(other, Ended(second, Result(signal=15, exit_code=143, stopped=True)))
+    sent = home.receive(node, Ended(first, Result(exit_code=code, started_unix_s=1.0, ended_unix_s=2.0)))
+    assert (other, second) in [(to, item.id) for to, item in sent if isinstance(item, Stop)]
+    home.receive(other, Ended(second, Result(signal=15, exit_code=143, stopped=True)))
     assert home.machine.job_state(job) is state
     states = [task.state for task in home.machine.job(job).tasks]
     assert states == ([State.SUCCEEDED] * 2 if code == 0 else [State.FAILED, State.CANCELLED])

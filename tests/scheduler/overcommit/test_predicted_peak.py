@@ -23,14 +23,14 @@ class Node:
 
     def __init__(self, estimator, busy=lambda step: 1.0, seed=1):
         self.estimator, self.busy, self.rng = estimator, busy, random.Random(seed)
-        self.live, self.number, self.over, self.promised = {}, 0, [], []
+        self.live, self.number, self.over, self.ratios = {}, 0, [], []
 
     def step(self, step):
         self.live = {task: (end, share) for task, (end, share) in self.live.items() if end > step}
         chance = self.rng.expovariate
         used = {task: min(1.0, share * self.busy(step) * chance(1)) for task, (_, share) in self.live.items()}
         self.over.append(sum(used.values()) > CORES)
-        self.promised.append(len(self.live) / CORES)
+        self.ratios.append(len(self.live) / CORES)
         self.estimator.learn(step, [Sample(task, self.kind(task), 1.0, each) for task, each in used.items()], CORES)
         while peak(self.estimator, [(task, self.kind(task), 1.0) for task in self.live]) + 1 <= CORES:
             life = self.rng.expovariate(1 / 100)
@@ -42,25 +42,25 @@ class Node:
 
 
 @pytest.mark.parametrize("swing", [0.0, 0.5], ids=["steady", "daily swing"])
-def test_much_is_promised_at_the_risk_that_was_accepted(swing):
+def test_overcommit_is_high_and_stays_within_accepted_risk(swing):
     node = Node(PeakEstimator(0.005), lambda step: 1 + swing * math.sin(math.tau * step / STEPS_PER_DAY))
     for step in range(4 * STEPS_PER_DAY):
         node.step(step)
     settled = STEPS_PER_DAY
-    assert sum(node.promised[settled:]) / len(node.promised[settled:]) > 3
-    assert max(node.promised[:12]) <= 2.1, "at first it is careful"
+    assert sum(node.ratios[settled:]) / len(node.ratios[settled:]) > 3
+    assert max(node.ratios[:12]) <= 2.1, "at first it is careful"
     assert sum(node.over) / len(node.over) < 0.01
     if swing:
-        night = [each for step, each in enumerate(node.promised) if step > settled and step % 288 in range(200, 230)]
-        noon = [each for step, each in enumerate(node.promised) if step > settled and step % 288 in range(60, 90)]
+        night = [each for step, each in enumerate(node.ratios) if step > settled and step % 288 in range(200, 230)]
+        noon = [each for step, each in enumerate(node.ratios) if step > settled and step % 288 in range(60, 90)]
         assert sum(night) / len(night) > 1.2 * sum(noon) / len(noon), "what is free at night is used at night"
 
 
-def test_what_nobody_knows_counts_with_all_it_asks_for():
+def test_unknown_tasks_count_with_full_request():
     assert peak(PeakEstimator(0.001), [("a", EASY, 2.0), ("b", EASY, 1.0)]) == 3.0
 
 
-def test_a_newcomer_is_judged_by_its_relatives():
+def test_new_task_is_estimated_from_similar_tasks():
     estimator = PeakEstimator(0.001)
     for step in range(STEPS_PER_DAY):
         estimator.learn(step, [Sample("a", EASY, 1.0, 0.01), Sample("b", HARD, 1.0, 0.8)], 8)
@@ -68,16 +68,16 @@ def test_a_newcomer_is_judged_by_its_relatives():
 
 
 @pytest.mark.parametrize("first", [0.05, 0.2], ids=["quiet", "busy"])
-def test_a_stranger_is_judged_like_all_however_the_first_steps_were(first):
+def test_task_of_unknown_kind_is_estimated_from_all_tasks_regardless_of_first_steps(first):
     estimator = PeakEstimator(0.001)
     for step in range(STEPS_PER_DAY):
         used = first if step < STEPS_PER_HOUR else 0.1
         estimator.learn(step, [Sample(task, EASY, 1.0, used) for task in range(20)], 8)
-    strangers, known = ([((new, task), kind, 1.0) for task in range(20)] for new, kind in (("x", HARD), ("y", EASY)))
-    assert peak(estimator, strangers) == pytest.approx(peak(estimator, known), rel=0.1)
+    unknown, known = ([((new, task), kind, 1.0) for task in range(20)] for new, kind in (("x", HARD), ("y", EASY)))
+    assert peak(estimator, unknown) == pytest.approx(peak(estimator, known), rel=0.1)
 
 
-def test_a_task_that_stays_until_noon_counts_at_night_with_its_use_at_noon():
+def test_long_lived_task_is_estimated_at_its_daily_peak():
     def expected_at_night(life):
         estimator, used = PeakEstimator(0.001), 0.0
         for step in range(2 * STEPS_PER_DAY + 216):
@@ -90,7 +90,7 @@ def test_a_task_that_stays_until_noon_counts_at_night_with_its_use_at_noon():
     assert expected_at_night(life=12) < 20 * 0.09
 
 
-def test_the_next_burst_of_all_may_be_worse_than_any_before():
+def test_prediction_exceeds_highest_correlated_burst():
     estimator, rng, highest = PeakEstimator(0.001), random.Random(3), 0.0
     for step in range(2 * STEPS_PER_DAY):
         used = 0.1 * rng.uniform(2.0, 3.0) if step % 97 < 2 else 0.1
@@ -99,7 +99,7 @@ def test_the_next_burst_of_all_may_be_worse_than_any_before():
     assert highest < peak(estimator, [(task, EASY, 1.0) for task in range(20)]) < 1.5 * highest
 
 
-def test_tasks_that_all_grow_do_not_make_newcomers_seem_large():
+def test_growing_tasks_do_not_inflate_estimate_for_new_task():
     estimator = PeakEstimator(0.001)
     for step in range(8 * STEPS_PER_DAY):
         tasks = [(number, step // 144 - number) for number in range(max(0, step // 144 - 9), step // 144 + 1)]
@@ -109,16 +109,16 @@ def test_tasks_that_all_grow_do_not_make_newcomers_seem_large():
     assert peak(estimator, [*here, ("new", (), 1.0)]) < peak(estimator, here) + 0.3
 
 
-def test_a_step_that_wanted_more_than_there_is_raises_later_predictions():
+def test_overload_raises_later_predictions():
     estimator, tasks = PeakEstimator(0.001), [(task, EASY, 1.0) for task in range(20)]
     for step in range(STEPS_PER_DAY):
         estimator.learn(step, [Sample(task, EASY, 1.0, 0.1 + task % 3 / 10) for task in range(20)], 8)
     before = peak(estimator, tasks)
-    estimator.learn(0, [Sample(task, EASY, 1.0, 0.1 + task % 3 / 10) for task in range(20)], 8, over=1.0)
+    estimator.learn(0, [Sample(task, EASY, 1.0, 0.1 + task % 3 / 10) for task in range(20)], 8, overload_fraction=1.0)
     assert peak(estimator, tasks) > before * 1.02
 
 
-def test_whatever_it_remembers_has_a_bound():
+def test_estimator_state_is_bounded():
     estimator = PeakEstimator(0.001)
     for step in range(PEAKS_MAX + 10):
         estimator.learn(step, [Sample((step, each), (step * 3 + each,), 1.0, 0.1) for each in range(3)], 8)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from scheduler.model.gossip import FurtherLabels
+from scheduler.model.gossip import OverflowLabels
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
@@ -21,10 +21,10 @@ CAPACITY = Resources(1000, 1000)
 NOTHING = Resources()
 
 
-def report(name: str, sequence: int, committed: Resources = NOTHING, **more: object) -> Report:
+def report(name: str, sequence: int, committed: Resources = NOTHING, **overrides: object) -> Report:
     """A node's report with the usual capacity."""
-    facts: dict[str, object] = {"capacity": CAPACITY, "allocatable": CAPACITY, **more}
-    return Report(node=name, number=int(name[1:]), boot_epoch=1, sequence=sequence, committed=committed, **facts)
+    fields: dict[str, object] = {"capacity": CAPACITY, "allocatable": CAPACITY, **overrides}
+    return Report(node=name, number=int(name[1:]), boot_epoch=1, sequence=sequence, committed=committed, **fields)
 
 
 def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
@@ -36,7 +36,7 @@ def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
     return view
 
 
-class Views(RuleBasedStateMachine):
+class ClusterViewMachine(RuleBasedStateMachine):
     """Random reports, claims and members against sums made anew."""
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class Views(RuleBasedStateMachine):
         assert self.view.leader == min(name for name in NAMES if self.alive[name])
 
 
-TestViews = Views.TestCase
+TestViews = ClusterViewMachine.TestCase
 
 
 def test_best_fit_fills_one_node_and_spread_uses_all():
@@ -117,13 +117,13 @@ def test_best_fit_fills_one_node_and_spread_uses_all():
     assert len(view_of(*reports, policy="spread").place(Resources(100, 100), (), 8, 1)) == 4
 
 
-def test_near_equals_are_drawn_by_the_jobs_seed():
+def test_job_seed_breaks_ties_between_similar_nodes():
     view = view_of(*(report(name, 1) for name in NAMES))
     chosen = {next(iter(view.place(Resources(10, 10), (), 1, seed))) for seed in range(40)}
     assert chosen == set(NAMES)
 
 
-def test_nodes_that_are_cordoned_unreachable_or_excluded_are_not_offered():
+def test_placement_skips_cordoned_unreachable_and_excluded_nodes():
     view = view_of(
         report("n1", 1, accepting=False),
         report("n2", 1),
@@ -137,7 +137,7 @@ def test_nodes_that_are_cordoned_unreachable_or_excluded_are_not_offered():
     assert not view.is_feasible(Resources(1001, 1), ())
 
 
-def test_what_is_possible_is_asked_anew_when_the_cluster_changes_its_shape():
+def test_feasibility_is_recomputed_when_membership_changes():
     view = view_of(report("n1", 1))
     big = Resources(5000, 10)
     assert not view.is_feasible(big, ())
@@ -147,26 +147,26 @@ def test_what_is_possible_is_asked_anew_when_the_cluster_changes_its_shape():
     assert view.is_feasible(big, ())
 
 
-def test_a_report_of_an_earlier_boot_is_not_believed():
+def test_stale_report_is_ignored():
     view = view_of(report("n1", 9))
     assert not view.update_report(report("n1", 8))
     assert view.boot_epoch("n1") == 1
     assert view.boot_epoch("nobody") == 0
 
 
-def test_a_node_that_takes_another_number_and_is_lost_leads_no_more():
+def test_renumbered_node_loses_leadership_when_it_fails():
     view = ClusterView("n5", 5, POLICIES["best-fit"], 5)
     view.set_membership("n2", Membership.ALIVE, 2)
     view.update_report(report("n2", 1))
     view.set_membership("n2", Membership.ALIVE, 3)  # its next life: gossip tells its number, labels and report in turn
-    view.update_labels("n2", FurtherLabels(2, (("rack", "a"),)))
+    view.update_labels("n2", OverflowLabels(2, (("rack", "a"),)))
     view.update_report(msgspec.structs.replace(report("n2", 1), number=3, boot_epoch=2))
-    assert (view.leader, view.living) == ("n2", 2)
+    assert (view.leader, view.alive_count) == ("n2", 2)
     view.set_membership("n2", Membership.FAILED)
-    assert (view.leader, view.living) == ("n5", 1)
+    assert (view.leader, view.alive_count) == ("n5", 1)
 
 
-def test_a_forgotten_node_is_gone_unless_it_is_alive_or_claimed():
+def test_forget_removes_node_unless_alive_or_claimed():
     view = view_of(report("n1", 1), report("n2", 1), report("n3", 1))
     view.set_membership("n2", Membership.FAILED)
     view.set_membership("n3", Membership.FAILED)
@@ -177,7 +177,7 @@ def test_a_forgotten_node_is_gone_unless_it_is_alive_or_claimed():
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 500)), max_size=12))
-def test_the_order_in_which_nodes_were_heard_of_does_not_change_the_choice(loads):
+def test_placement_is_independent_of_report_order(loads):
     committed = {name: Resources() for name in NAMES}
     for position, cpu in loads:
         committed[NAMES[position]] = Resources(min(cpu + committed[NAMES[position]].cpu_milli, 1000), 0)

@@ -18,30 +18,30 @@ RESOURCES = st.builds(Resources, AMOUNTS, AMOUNTS, EXTRAS)
 
 
 @given(RESOURCES, RESOURCES)
-def test_what_fits_leaves_no_dimension_negative(request, free):
+def test_request_fits_exactly_when_no_dimension_goes_negative(request, free):
     left = free - request
     assert fits(request, free) == all(amount >= 0 for _, amount in left.items() if request.get(_) > 0)
 
 
 @given(RESOURCES, RESOURCES)
-def test_a_shortage_names_the_dimension_and_both_amounts(request, free):
+def test_shortage_reports_dimension_and_both_amounts(request, free):
     for short in shortages(request, free):
         assert short.need == request.get(short.dimension) > short.free == free.get(short.dimension)
 
 
 @given(RESOURCES, RESOURCES, RESOURCES)
-def test_amounts_add_up_in_every_dimension(one, two, three):
+def test_resource_arithmetic_applies_to_every_dimension(one, two, three):
     assert (one + two) + three == one + (two + three)
     assert all(((one + two) - two).get(name) == amount for name, amount in one.items())
     assert (one * 3) == one + one + one
 
 
-def test_an_extra_that_a_node_lacks_is_short():
+def test_missing_extra_resource_is_a_shortage():
     (short,) = shortages(Resources(1, 1, (("gpu", 1),)), Resources(10, 10))
     assert (short.dimension, short.need, short.free) == ("gpu", 1, 0)
 
 
-def test_a_request_of_nothing_fits_even_where_more_is_committed_than_permitted():
+def test_zero_request_fits_overcommitted_dimension():
     assert fits(Resources(0, 5), Resources(-3, 5))
 
 
@@ -49,14 +49,14 @@ SHARES = st.lists(st.tuples(st.floats(0, 1), st.floats(0, 1)), min_size=2, max_s
 
 
 @given(SHARES)
-def test_scores_of_what_fits_lie_between_0_and_1(pairs):
-    asked, free = tuple(min(pair) for pair in pairs), tuple(max(pair) for pair in pairs)
+def test_scores_of_fitting_requests_are_between_0_and_1(pairs):
+    requested, free = tuple(min(pair) for pair in pairs), tuple(max(pair) for pair in pairs)
     for policy in POLICIES.values():
         if policy.scorer is not None:
-            assert -1e-9 <= policy.scorer(asked, free) <= 1 + 1e-9, policy.name
+            assert -1e-9 <= policy.scorer(requested, free) <= 1 + 1e-9, policy.name
 
 
-def test_each_score_prefers_what_it_says():
+def test_each_scorer_prefers_the_expected_node():
     small, even, lopsided = (0.1, 0.1), (0.3, 0.3), (0.2, 0.4)
     assert balance(small, even) > balance(small, lopsided)
     assert norm(small, even) > norm(small, lopsided)
@@ -64,7 +64,7 @@ def test_each_score_prefers_what_it_says():
     assert cosine((0.1, 0.2), lopsided) > cosine((0.1, 0.2), even)
 
 
-def test_constraints_compare_labels():
+def test_constraints_match_labels():
     labels = {"zone": "a", "ssd": ""}
     met = (Constraint("zone", Operator.IN, ("a", "b")), Constraint("ssd"), Constraint("rack", Operator.NOT_IN, ("r1",)))
     assert first_unmet(met, labels) is None
@@ -73,6 +73,6 @@ def test_constraints_compare_labels():
     assert first_unmet((Constraint("rack"),), labels) == Constraint("rack")
 
 
-def test_numbers_are_mixed_well():
+def test_mix_bits_distributes_evenly():
     assert len({mix_bits(number) % 1000 for number in range(2000)}) > 700
     assert all(0 <= mix_bits(number) < 1 << 32 for number in range(100))

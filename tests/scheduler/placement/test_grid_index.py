@@ -15,40 +15,42 @@ from scheduler.placement.node import Membership, Node
 from scheduler.placement.score import POLICIES
 
 SIZES = [Resources(64, 64), Resources(64, 16), Resources(40, 60), Resources(17, 33)]
-WISH_MAX = 40
+REQUEST_MAX = 40
 
 
-def node_of(rng: random.Random, number: int, more: Resources = NOTHING) -> Node:
+def node_of(rng: random.Random, number: int, extra: Resources = NOTHING) -> Node:
     """Return a node with something taken already."""
-    size = rng.choice(SIZES) + more
+    size = rng.choice(SIZES) + extra
     node = Node(f"n{number}", number, Membership.ALIVE)
     node.set_report(Report(node.name, number, 1, 1, size, size))
     free = Resources(rng.randint(-2, size.cpu_milli), rng.randint(-2, size.memory_bytes))
-    node.free = free + more * rng.randint(0, 1)
+    node.free = free + extra * rng.randint(0, 1)
     return node
 
 
-def best(finder: PlacementEngine, nodes: dict[str, Node], request: Resources, seed: int) -> str | None:
+def best_by_scan(finder: PlacementEngine, nodes: dict[str, Node], request: Resources, seed: int) -> str | None:
     """Look at every node."""
-    able = [node for node in nodes.values() if fits(request, node.free)]
-    return min(able, key=lambda node: finder.sort_key(request, node, seed)).name if able else None
+    fitting = [node for node in nodes.values() if fits(request, node.free)]
+    return min(fitting, key=lambda node: finder.sort_key(request, node, seed)).name if fitting else None
 
 
 @pytest.mark.parametrize("steps", [4, 20, 200])
 @pytest.mark.parametrize("world", range(12))
-def test_every_choice_is_that_of_a_look_at_all_nodes(world: int, steps: int):
+def test_every_choice_matches_full_scan(world: int, steps: int):
     rng = random.Random(f"{world} {steps}")
     finder = PlacementEngine(POLICIES["best-fit"], steps)
-    more = WHOLE if world % 2 else NOTHING  # agents have a third resource, which counts in the order
-    nodes = {node.name: node for node in (node_of(rng, number, more) for number in range(1, rng.choice((3, 30, 150))))}
+    extra = WHOLE if world % 2 else NOTHING  # agents have a third resource, which counts in the order
+    nodes = {node.name: node for node in (node_of(rng, number, extra) for number in range(1, rng.choice((3, 30, 150))))}
     for node in nodes.values():
         finder.update_node(node)
-    wishes = [Resources(rng.randint(0, WISH_MAX), rng.randint(0, WISH_MAX)) for _ in range(6)]
+    requests = [Resources(rng.randint(0, REQUEST_MAX), rng.randint(0, REQUEST_MAX)) for _ in range(6)]
     running: list[tuple[Node, Resources]] = []
     for seed in range(300):
-        request = rng.choice(wishes)
+        request = rng.choice(requests)
         choice = next(iter(finder.place(request, (), 1, seed)), None)
-        assert choice == best(finder, nodes, request, seed), f"world {world}, steps {steps}, seed {seed}: {request}"
+        assert choice == best_by_scan(finder, nodes, request, seed), (
+            f"world {world}, steps {steps}, seed {seed}: {request}"
+        )
         if choice is not None and rng.random() < 0.7:
             running.append((nodes[choice], request))
             nodes[choice].free = nodes[choice].free - request
@@ -66,7 +68,7 @@ def test_every_choice_is_that_of_a_look_at_all_nodes(world: int, steps: int):
             finder.update_node(node)
 
 
-def test_many_equal_tasks_go_where_they_would_one_by_one():
+def test_batch_placement_matches_individual_placement():
     rng = random.Random(5)
     finder, one_by_one = PlacementEngine(POLICIES["best-fit"], 200), PlacementEngine(POLICIES["best-fit"], 200)
     nodes = {node.name: node for node in (node_of(rng, number) for number in range(1, 200))}
@@ -99,14 +101,14 @@ class CountedReads(list[int]):
         return super().__getitem__(at)
 
 
-def test_a_list_of_tasks_is_placed_on_an_idle_cluster_without_a_look_at_every_node():
+def test_batch_placement_on_idle_cluster_avoids_full_scan():
     engine, size = PlacementEngine(POLICIES["best-fit"], 200), SIZES[0]
-    looks = engine._cpu = CountedReads()
+    counted = engine._cpu = CountedReads()
     for number in range(1, 3001):
         node = Node(f"n{number}", number, Membership.ALIVE)
         node.set_report(Report(node.name, number, 1, 1, size, size))
         engine.update_node(node)
     assert len(engine.place(size, (), 1, 1)) == 1
-    looks.reads = 0
+    counted.reads = 0
     assert len(engine.place(size, (), 20, 1)) == 20
-    assert looks.reads < 100
+    assert counted.reads < 100

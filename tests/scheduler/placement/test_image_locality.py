@@ -29,9 +29,9 @@ def view(*, free_milli: dict[str, int], images: dict[str, list[str]]) -> Cluster
     view = ClusterView("n1", 1, POLICIES["best-fit"], 10)
     for number, (name, milli) in enumerate(free_milli.items(), 1):
         view.set_membership(name, Membership.ALIVE, number)
-        most = Resources(1000, 1 << 30)
+        capacity = Resources(1000, 1 << 30)
         committed = Resources(1000 - milli, 0)
-        view.update_report(Report(name, number, 1, 1, most, most, committed))
+        view.update_report(Report(name, number, 1, 1, capacity, capacity, committed))
         view.update_images(name, decode(encode(images.get(name, []))))
     return view
 
@@ -41,46 +41,44 @@ def placed(cluster: ClusterView, image: str, count: int = 1) -> dict[str, int]:
 
 
 @given(st.lists(digests, max_size=200))
-def test_what_a_node_says_fits_a_kilobyte_and_names_the_first_images(held: list[str]) -> None:
+def test_gossiped_image_list_fits_one_kilobyte_and_keeps_first_images(held: list[str]) -> None:
     value = encode(held)
     assert len(value) <= 1024
     assert decode(value) == {prefix(digest) for digest in held[:HELD_MAX]}
 
 
 @given(st.binary(max_size=4096))
-def test_whatever_another_node_says_is_bounded(value: bytes) -> None:
+def test_decoded_image_list_is_bounded_for_any_input(value: bytes) -> None:
     held = decode(value)
     assert len(held) <= HELD_MAX
     assert all(len(each) == PREFIX_BYTES for each in held)
 
 
 @given(st.lists(digests, max_size=8), st.lists(digests, max_size=8))
-def test_the_score_for_images_stays_in_its_range_and_is_full_when_all_are_there(
-    need: list[str], held: list[str]
-) -> None:
-    worth = locality(image_prefixes(";".join(need)), decode(encode(held)))
-    assert 0 <= worth <= WEIGHT
-    assert worth == WEIGHT or not need or set(map(prefix, need)) - set(map(prefix, held))
+def test_locality_score_is_bounded_and_maximal_with_all_images(need: list[str], held: list[str]) -> None:
+    score = locality(image_prefixes(";".join(need)), decode(encode(held)))
+    assert 0 <= score <= WEIGHT
+    assert score == WEIGHT or not need or set(map(prefix, need)) - set(map(prefix, held))
 
 
-def test_of_equal_nodes_the_one_with_the_image_is_taken() -> None:
+def test_node_with_image_wins_tie() -> None:
     for holder in ("n1", "n2", "n3"):
         cluster = view(free_milli=dict.fromkeys(("n1", "n2", "n3"), 800), images={holder: [A]})
         assert placed(cluster, A) == {holder: 1}
 
 
-def test_a_node_with_more_images_of_a_stack_is_preferred() -> None:
+def test_node_with_more_images_of_stack_is_preferred() -> None:
     cluster = view(free_milli=dict.fromkeys(("n1", "n2"), 800), images={"n1": [A], "n2": [A, B]})
     assert placed(cluster, f"{A};{B}") == {"n2": 1}
 
 
-def test_a_much_better_node_is_taken_without_the_image_and_a_full_one_is_no_reason_to_wait() -> None:
+def test_locality_does_not_override_better_fit_or_delay_placement() -> None:
     assert placed(view(free_milli={"n1": 900, "n2": 200}, images={"n1": [A]}), A) == {"n2": 1}
     assert placed(view(free_milli={"n1": 50, "n2": 900}, images={"n1": [A]}), A) == {"n2": 1}
     assert sum(placed(view(free_milli={"n1": 300, "n2": 900}, images={"n1": [A]}), A, 10).values()) == 10
 
 
-def test_a_job_without_an_image_is_placed_as_ever() -> None:
+def test_job_without_image_ignores_locality() -> None:
     plain = view(free_milli={"n1": 500, "n2": 400}, images={})
     holding = view(free_milli={"n1": 500, "n2": 400}, images={"n1": [A]})
     assert placed(plain, "", 5) == placed(holding, "", 5)

@@ -26,7 +26,7 @@ SIZES = [
     Resources(3000, 300_000, (("gpu", 8),)),
     Resources(7, 3),
 ]
-WISHES = [
+REQUESTS = [
     Resources(1, 1),
     Resources(250, 30_000),
     Resources(4000, 512),
@@ -65,14 +65,14 @@ def scan(policy: str, steps: int, view: ClusterView, query: Query) -> dict[str, 
     places: dict[str, int] = {}
 
     def key(node: Node) -> tuple[int, int]:
-        room = free[node.name]
+        available = free[node.name]
         if POLICIES[policy].worst_fit:
-            own = [room.get(name) * steps // most for name, most in node.largest.items() if most > 0]
-            level = -(sum(own) // len(own))
+            levels = [available.get(name) * steps // maximum for name, maximum in node.largest.items() if maximum > 0]
+            level = -(sum(levels) // len(levels))
         else:
             total = sum(
-                max(room.get(name), 0) * ((steps << FRACTION_BITS) // (most * len(whole)))
-                for name, most in whole.items()
+                max(available.get(name), 0) * ((steps << FRACTION_BITS) // (maximum * len(whole)))
+                for name, maximum in whole.items()
             )
             level = total >> FRACTION_BITS
         bonus = int(locality(query.images, node.images) * steps)
@@ -94,17 +94,17 @@ def scan(policy: str, steps: int, view: ClusterView, query: Query) -> dict[str, 
         ]
         if not fitting:
             break
-        fine = POLICIES[policy].scorer
-        if fine is None:
+        scorer = POLICIES[policy].scorer
+        if scorer is None:
             best = min(fitting, key=key)
         else:
             main = query.request.extra[0][0] if query.request.extra else "cpu"
-            shelves: dict[int, list[Node]] = {}
+            buckets: dict[int, list[Node]] = {}
             for node in fitting:
-                shelves.setdefault(bucket_of(free[node.name].get(main)), []).append(node)
-            short = [min(shelves[shelf], key=key) for shelf in sorted(shelves)][:SHORT_LIST]
-            asked = shares(query.request)
-            best = max(short, key=lambda node: int(fine(asked, shares(free[node.name])) * steps))
+                buckets.setdefault(bucket_of(free[node.name].get(main)), []).append(node)
+            short = [min(buckets[bucket], key=key) for bucket in sorted(buckets)][:SHORT_LIST]
+            requested = shares(query.request)
+            best = max(short, key=lambda node: int(scorer(requested, shares(free[node.name])) * steps))
         places[best.name] = places.get(best.name, 0) + 1
         free[best.name] = free[best.name] - query.request
     return places
@@ -159,13 +159,13 @@ class Cluster:
             case _:
                 self.sequence += 1
                 self.claims.append(self.sequence)
-                self.view.claim(self.sequence, f"n{number}", rng.choice(WISHES))
+                self.view.claim(self.sequence, f"n{number}", rng.choice(REQUESTS))
 
     def query(self) -> Query:
         rng = self.rng
         avoid = frozenset(f"n{number}" for number in rng.sample(range(1, 60), rng.choice((0, 0, 20))))
         return Query(
-            rng.choice(WISHES), rng.choice(CONSTRAINTS), rng.choice((1, 1, 3, 40)), rng.randrange(5),
+            rng.choice(REQUESTS), rng.choice(CONSTRAINTS), rng.choice((1, 1, 3, 40)), rng.randrange(5),
             rng.choice(IMAGES), rng.choice((0, 0, 1, 2)), avoid,
         )  # fmt: skip
 
@@ -173,7 +173,7 @@ class Cluster:
 @pytest.mark.parametrize("policy", [name for name, each in POLICIES.items() if not each.uses_residue])
 @pytest.mark.parametrize("per_mille", [0, 5, 100])
 @pytest.mark.parametrize("seed", range(3))
-def test_the_engine_finds_what_a_look_at_every_node_would(policy: str, per_mille: int, seed: int) -> None:
+def test_engine_matches_full_scan(policy: str, per_mille: int, seed: int) -> None:
     cluster = Cluster(seed, policy, per_mille)
     steps = 1000 // per_mille if per_mille else 1_000_000
     for _ in range(120):
@@ -187,24 +187,24 @@ def test_the_engine_finds_what_a_look_at_every_node_would(policy: str, per_mille
         assert places == scan(policy, steps, cluster.view, query), f"seed {seed}: {query}"
 
 
-def test_an_index_that_forgot_old_changes_finds_the_same_places(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_matches_full_scan_after_change_log_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finder, "CHANGES_MAX", 10)
-    test_the_engine_finds_what_a_look_at_every_node_would("best-fit", 5, 1)
+    test_engine_matches_full_scan("best-fit", 5, 1)
 
 
-def test_an_index_that_is_asked_often_is_never_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frequently_queried_index_is_never_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finder, "CHANGES_MAX", 20)
     cluster = Cluster(1, "best-fit", 5)
-    cluster.view.place(WISHES[0], (), 1, 0)
-    (roster,) = cluster.view._finder._candidates.values()
+    cluster.view.place(REQUESTS[0], (), 1, 0)
+    (index,) = cluster.view._engine._candidates.values()
     for key in range(100):
         cluster.view.claim(key, "n9", Resources(1, 1))
-        cluster.view.place(WISHES[0], (), 1, 0)
-        assert roster.seen >= cluster.view._finder._forgotten
+        cluster.view.place(REQUESTS[0], (), 1, 0)
+        assert index.seen >= cluster.view._engine._log_offset
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_the_same_history_gives_the_same_places(policy: str) -> None:
+def test_placement_is_deterministic(policy: str) -> None:
     def places() -> list[dict[str, int]]:
         cluster = Cluster(7, policy, 5)
         placed = []
@@ -218,7 +218,7 @@ def test_the_same_history_gives_the_same_places(policy: str) -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_nothing_is_placed_where_it_does_not_fit(policy: str) -> None:
+def test_placement_respects_capacity_and_constraints(policy: str) -> None:
     cluster = Cluster(3, policy, 0)
     for _ in range(300):
         cluster.step()
@@ -231,7 +231,7 @@ def test_nothing_is_placed_where_it_does_not_fit(policy: str) -> None:
             assert first_unmet(query.constraints, node.labels) is None
 
 
-def test_the_best_nodes_are_in_the_order_of_place() -> None:
+def test_best_returns_nodes_in_placement_order() -> None:
     cluster = Cluster(5, "best-fit", 5)
     request, avoid = Resources(1, 1), set[str]()
     for name in cluster.view.best(request, (), 9, count=5):
@@ -239,15 +239,15 @@ def test_the_best_nodes_are_in_the_order_of_place() -> None:
         avoid.add(name)
 
 
-def test_buckets_of_amounts_are_in_order_and_know_their_least_amount() -> None:
-    shelves = [bucket_of(amount) for amount in range(-5, 5000)]
-    assert shelves == sorted(shelves)
-    for shelf in range(1, shelves[-1]):
-        assert bucket_of(bucket_min(shelf)) == shelf
-        assert bucket_of(bucket_min(shelf) - 1) == shelf - 1
+def test_buckets_are_monotonic_and_match_their_minimum() -> None:
+    buckets = [bucket_of(amount) for amount in range(-5, 5000)]
+    assert buckets == sorted(buckets)
+    for bucket in range(1, buckets[-1]):
+        assert bucket_of(bucket_min(bucket)) == bucket
+        assert bucket_of(bucket_min(bucket) - 1) == bucket - 1
 
 
-def test_what_fitted_nowhere_is_found_once_room_grew() -> None:
+def test_unplaceable_request_is_placed_after_capacity_is_released() -> None:
     view = ClusterView("n1", 1, POLICIES["best-fit"], 5)
     view.update_report(Report("n1", 1, 1, 1, SIZES[0], SIZES[0]))
     view.claim("a", "n1", Resources(7500, 10))

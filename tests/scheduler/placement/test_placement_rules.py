@@ -51,33 +51,33 @@ def spec(name: str = "web", tasks: int = 1, **placement: object) -> JobSpec:
 # --- words and tags
 
 
-def test_what_a_node_runs_is_counted_and_forgotten():
-    company, others = RunningTags(), spec("db", labels=("tier=db",))
+def test_running_tags_count_added_and_dropped_tasks():
+    running_tags, others = RunningTags(), spec("db", labels=("tier=db",))
     for index in range(3):
-        company.add(AllocationId(1001, index, 1), SPEC)
-    company.add(AllocationId(2001, 0, 1), others)
-    assert tag_count(company.as_label(), tag("name:web")) == 3
-    assert tag_count(company.as_label(), tag("label:tier=db")) == 1
-    company.drop(AllocationId(1001, 0, 1))
-    assert tag_count(company.as_label(), tag("id:1001")) == 2
+        running_tags.add(AllocationId(1001, index, 1), SPEC)
+    running_tags.add(AllocationId(2001, 0, 1), others)
+    assert tag_count(running_tags.as_label(), tag("name:web")) == 3
+    assert tag_count(running_tags.as_label(), tag("label:tier=db")) == 1
+    running_tags.drop(AllocationId(1001, 0, 1))
+    assert tag_count(running_tags.as_label(), tag("id:1001")) == 2
     for index in (1, 2):
-        company.drop(AllocationId(1001, index, 1))
-    company.drop(AllocationId(2001, 0, 1))
-    assert company.as_label() == company.for_report() == ""
+        running_tags.drop(AllocationId(1001, index, 1))
+    running_tags.drop(AllocationId(2001, 0, 1))
+    assert running_tags.as_label() == running_tags.for_report() == ""
 
 
-def test_a_report_tells_a_bounded_number_of_tags_and_those_that_rules_may_name_first():
-    company = RunningTags()
-    company.add(AllocationId(1, 0, 1), spec("first", per_node=1))
+def test_report_has_bounded_tags_and_prefers_those_used_by_rules():
+    running_tags = RunningTags()
+    running_tags.add(AllocationId(1, 0, 1), spec("first", per_node=1))
     for job in range(2, 500):
-        company.add(AllocationId(job, 0, 1), JobSpec(f"job{job}", ("true",), SPEC.request))
-    assert company.for_report().count(":") == TAGS_MAX
-    assert len(company.for_report()) < 512
-    assert tag_count(company.for_report(), tag("id:1")) == 1
-    assert tag_count(company.for_report(), tag("name:job499")) == 1
+        running_tags.add(AllocationId(job, 0, 1), JobSpec(f"job{job}", ("true",), SPEC.request))
+    assert running_tags.for_report().count(":") == TAGS_MAX
+    assert len(running_tags.for_report()) < 512
+    assert tag_count(running_tags.for_report(), tag("id:1")) == 1
+    assert tag_count(running_tags.for_report(), tag("name:job499")) == 1
 
 
-def test_tags_on_the_way_are_added_to_those_told():
+def test_in_flight_tags_are_added_to_reported_tags():
     runs = merge_tags(",aaaaaa:2,", {"aaaaaa": 1, "bbbbbb": 4})
     assert (tag_count(runs, "aaaaaa"), tag_count(runs, "bbbbbb"), tag_count(runs, "cccccc")) == (3, 4, 0)
 
@@ -94,18 +94,18 @@ def test_tags_on_the_way_are_added_to_those_told():
         ("near", tuple(f"id:{each}" for each in range(1, 10))),
     ],
 )
-def test_a_rule_that_says_nothing_is_refused_by_its_name(field: str, value: object):
+def test_invalid_rule_is_rejected_with_field_name(field: str, value: object):
     with pytest.raises(InvalidSpec, match=f"placement.{field}"):
-        validate(ruled(**{field: value}))
+        validate(spec_with_rules(**{field: value}))
 
 
-def test_a_gang_has_no_hard_rules():
+def test_gang_rejects_hard_rules():
     job = JobSpec("gang", ("true",), SPEC.request, gang=Gang(nodes=2), placement=Placement(apart=("name:db",)))
     with pytest.raises(InvalidSpec, match="placement"):
         validate(job)
 
 
-def ruled(**placement: object) -> JobSpec:
+def spec_with_rules(**placement: object) -> JobSpec:
     return JobSpec("web", ("true",), SPEC.request, placement=Placement(**placement))
 
 
@@ -113,25 +113,25 @@ def ruled(**placement: object) -> JobSpec:
 
 
 def view_of(
-    running_there: dict[str, list[tuple[int, JobSpec]]], sizes: dict[str, Resources] | None = None
+    jobs_by_node: dict[str, list[tuple[int, JobSpec]]], sizes: dict[str, Resources] | None = None
 ) -> ClusterView:
     view = ClusterView("n1", 1, POLICIES["best-fit"], 5)
-    for number, (name, jobs) in enumerate(running_there.items(), 1):
-        company, size = RunningTags(), (sizes or {}).get(name, SIZE)
-        for index, (job, what) in enumerate(jobs):
-            company.add(AllocationId(job, index, 1), what)
+    for number, (name, jobs) in enumerate(jobs_by_node.items(), 1):
+        running_tags, size = RunningTags(), (sizes or {}).get(name, SIZE)
+        for index, (job, job_spec) in enumerate(jobs):
+            running_tags.add(AllocationId(job, index, 1), job_spec)
         view.update_report(
-            Report(name, number, 1, 1, size, size, labels=(("rack", "ab"[number % 2]),), runs=company.for_report())
+            Report(name, number, 1, 1, size, size, labels=(("rack", "ab"[number % 2]),), runs=running_tags.for_report())
         )
         view.set_membership(name, Membership.ALIVE, number)
     return view
 
 
-def place(view: ClusterView, what: JobSpec, count: int, job: int = 0) -> dict[str, int]:
-    return view.place(what.request, affinity_constraints(what, job), count, job)
+def place(view: ClusterView, job_spec: JobSpec, count: int, job: int = 0) -> dict[str, int]:
+    return view.place(job_spec.request, affinity_constraints(job_spec, job), count, job)
 
 
-def test_near_and_apart_choose_by_what_runs():
+def test_near_and_apart_select_nodes_by_running_tasks():
     view = view_of({"n1": [], "n2": [(7, spec("db"))], "n3": [(8, spec("db", labels=("hot",)))], "n4": []})
     assert set(place(view, spec(near=("name:db",)), 20)) == {"n2", "n3"}
     assert set(place(view, spec(near=("name:db",), apart=("label:hot",)), 1)) == {"n2"}
@@ -140,7 +140,7 @@ def test_near_and_apart_choose_by_what_runs():
     assert place(view, spec(near=("name:nothing",)), 1) == {}
 
 
-def test_near_and_apart_are_preferences_that_give_way_where_room_ends():
+def test_soft_affinity_falls_back_when_preferred_nodes_are_full():
     view = view_of({"n1": [], "n2": [(7, spec("db"))], "n3": []})
     assert place(view, spec(prefer_near=("name:db",)), 4) == {"n2": 4}
     places = place(view, spec(prefer_near=("name:db",)), 14)
@@ -151,30 +151,30 @@ def test_near_and_apart_are_preferences_that_give_way_where_room_ends():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_more_of_a_job_on_a_node_than_it_allows_whatever_was_there(seed: int):
+def test_per_node_limit_includes_running_tasks(seed: int):
     rng = random.Random(seed)
-    most, job = rng.randrange(1, 4), 42
-    what = spec(per_node=most)
-    there = {f"n{number}": [(job, what)] * rng.randrange(0, most + 1) for number in range(1, 8)}
-    sizes = {name: Resources(rng.choice((150, 250, 1000)), 1024 * MIB) for name in there}
-    view = view_of(there, sizes)
+    limit, job = rng.randrange(1, 4), 42
+    job_spec = spec(per_node=limit)
+    existing = {f"n{number}": [(job, job_spec)] * rng.randrange(0, limit + 1) for number in range(1, 8)}
+    sizes = {name: Resources(rng.choice((150, 250, 1000)), 1024 * MIB) for name in existing}
+    view = view_of(existing, sizes)
     for _ in range(3):
-        places = place(view, what, rng.randrange(1, 30), job)
+        places = place(view, job_spec, rng.randrange(1, 30), job)
         for name, count in places.items():
-            assert len(there[name]) + count <= most, f"seed {seed}"
+            assert len(existing[name]) + count <= limit, f"seed {seed}"
             assert count * 100 <= sizes[name].cpu_milli, f"seed {seed}"
-    room = sum(min(most - len(jobs), sizes[name].cpu_milli // 100) for name, jobs in there.items())
-    assert sum(place(view, what, 100, job).values()) == room, f"seed {seed}"
+    free_slots = sum(min(limit - len(jobs), sizes[name].cpu_milli // 100) for name, jobs in existing.items())
+    assert sum(place(view, job_spec, 100, job).values()) == free_slots, f"seed {seed}"
 
 
-def test_what_is_on_its_way_counts_until_it_is_released():
+def test_in_flight_task_counts_until_claim_is_released():
     view = view_of({"n1": [], "n2": []})
-    what = spec(per_node=1)
-    view.claim("a", "n1", what.request, tags=tags_in_flight(5, what))
-    assert place(view, what, 9, 5) == {"n2": 1}
+    job_spec = spec(per_node=1)
+    view.claim("a", "n1", job_spec.request, tags=tags_in_flight(5, job_spec))
+    assert place(view, job_spec, 9, 5) == {"n2": 1}
     view.release("a")
-    assert place(view, what, 9, 5) == {"n1": 1, "n2": 1}
-    assert tag_count(view.get("n1").labels[RUNNING_TAGS], tags(5, what)[0]) == 0
+    assert place(view, job_spec, 9, 5) == {"n1": 1, "n2": 1}
+    assert tag_count(view.get("n1").labels[RUNNING_TAGS], tags(5, job_spec)[0]) == 0
 
 
 def test_placement_rules_of_many_jobs_share_one_index():
@@ -182,21 +182,21 @@ def test_placement_rules_of_many_jobs_share_one_index():
     view = view_of({f"n{number}": [] for number in range(1, 5)})
     for job in range(1, 50):
         place(view, spec(per_node=1), 1, job)
-    assert len(view._finder._candidates) == 1
+    assert len(view._engine._candidates) == 1
 
 
-def test_a_rule_is_no_reason_to_think_that_a_job_can_never_run():
+def test_affinity_rules_do_not_affect_feasibility():
     view = view_of({"n1": [(3, SPEC)]})
     assert view.is_feasible(SPEC.request, affinity_constraints(spec(near=("name:nothing",), apart=("name:web",))))
-    assert view.values("rack", SPEC.request, affinity_constraints(spec(apart=("name:web",)))) == ("b",)
-    assert not is_satisfied(at_most_constraint(0, "name:web", own=False), view.get("n1").labels[RUNNING_TAGS])
+    assert view.label_values("rack", SPEC.request, affinity_constraints(spec(apart=("name:web",)))) == ("b",)
+    assert not is_satisfied(at_most_constraint(0, "name:web", counts_self=False), view.get("n1").labels[RUNNING_TAGS])
 
 
-def test_a_soft_constraint_on_a_label_is_a_wish():
+def test_soft_label_constraint_is_a_preference():
     view = view_of({"n1": [], "n2": []})
-    wish = Constraint("rack", Operator.IN, ("a",), soft=True)
-    assert view.place(SPEC.request, (wish,), 3, 1) == {"n2": 3}
-    assert sum(view.place(SPEC.request, (wish,), 15, 1).values()) == 15
+    preference = Constraint("rack", Operator.IN, ("a",), soft=True)
+    assert view.place(SPEC.request, (preference,), 3, 1) == {"n2": 3}
+    assert sum(view.place(SPEC.request, (preference,), 15, 1).values()) == 15
 
 
 # --- whole clusters, whose views are late
@@ -209,7 +209,7 @@ def plan(nodes: int, link: Link) -> Plan:
         config=SchedulerConfig(),
         link=link,
         faults=(),
-        wishes=(),
+        requests=(),
         slow=(),
         run_mean_s=1000.0,
         capacities=(SIZE,) * nodes,
@@ -227,15 +227,15 @@ class Cluster:
         self.world.run_until(self.world.kernel.now + seconds)
         assert not self.world.checks.violations
 
-    def submit(self, home: str, what: JobSpec) -> int:
-        answers: list[object] = []
-        self.world.hosts[home].ask(SubmitJob("user", what, 0.0), answers.append)
+    def submit(self, home: str, job_spec: JobSpec) -> int:
+        responses: list[object] = []
+        self.world.hosts[home].request(SubmitJob("user", job_spec, 0.0), responses.append)
         self.run(0.1)
-        (job,) = answers
+        (job,) = responses
         assert isinstance(job, int)
         return job
 
-    def on(self, home: str, job: int) -> Counter[str]:
+    def tasks_per_node(self, home: str, job: int) -> Counter[str]:
         tasks = self.world.hosts[home].agent.job(job).tasks
         return Counter(task.node for task in tasks if task.state is State.RUNNING)
 
@@ -243,36 +243,36 @@ class Cluster:
         return self.world.hosts[home].agent.explain(job).summary
 
 
-def test_tasks_apart_from_each_other_fill_the_nodes_and_the_rest_waits_with_a_reason():
+def test_per_node_limit_fills_nodes_and_leaves_rest_pending_with_reason():
     cluster = Cluster(3)
     job = cluster.submit("n2", spec(tasks=5, per_node=1))
     cluster.run(20)
-    assert cluster.on("n2", job) == {"n1": 1, "n2": 1, "n3": 1}
+    assert cluster.tasks_per_node("n2", job) == {"n1": 1, "n2": 1, "n3": 1}
     assert "3 nodes excluded: 1 of its own tasks there, the most allowed" in cluster.explained("n2", job)
 
 
-def test_jobs_of_several_homes_that_are_apart_never_meet_though_nobody_asked_the_others():
+def test_anti_affinity_holds_for_concurrent_submissions_at_different_homes():
     cluster = Cluster(3)
-    what = spec("solo", apart=("name:solo",))
-    answers: list[object] = []
+    job_spec = spec("solo", apart=("name:solo",))
+    responses: list[object] = []
     for home in ("n1", "n2", "n3"):
-        cluster.world.hosts[home].ask(SubmitJob("user", what, 0.0), answers.append)
+        cluster.world.hosts[home].request(SubmitJob("user", job_spec, 0.0), responses.append)
     cluster.run(20)
     places: Counter[str] = Counter()
-    for home, job in zip(("n1", "n2", "n3"), sorted(answers, key=lambda each: each % 1000), strict=True):
-        places += cluster.on(home, job)
+    for home, job in zip(("n1", "n2", "n3"), sorted(responses, key=lambda each: each % 1000), strict=True):
+        places += cluster.tasks_per_node(home, job)
     assert places == {"n1": 1, "n2": 1, "n3": 1}
 
 
-def test_a_job_that_is_to_be_near_another_waits_for_it_and_goes_where_it_is():
+def test_job_with_affinity_waits_for_target_and_joins_its_node():
     cluster = Cluster(3)
     near = cluster.submit("n1", spec("client", near=("label:tier=db",)))
     cluster.run(10)
-    assert not cluster.on("n1", near)
+    assert not cluster.tasks_per_node("n1", near)
     assert "nothing of label:tier=db runs there to be near to" in cluster.explained("n1", near)
     database = cluster.submit("n3", spec("db", labels=("tier=db",)))
     cluster.run(10)
-    assert cluster.on("n1", near).keys() == cluster.on("n3", database).keys() != set()
+    assert cluster.tasks_per_node("n1", near).keys() == cluster.tasks_per_node("n3", database).keys() != set()
 
 
 @pytest.mark.parametrize("rule", ["spread", "prefer_spread"])
@@ -281,18 +281,18 @@ def test_tasks_are_spread_over_racks(rule: str):
     job = cluster.submit("n2", spec(tasks=10, **{rule: "rack"}))
     cluster.run(20)
     racks: Counter[str] = Counter()
-    for node, count in cluster.on("n2", job).items():
+    for node, count in cluster.tasks_per_node("n2", job).items():
         racks["abc"[(int(node[1:]) - 1) % 3]] += count
     assert sorted(racks.values()) == [3, 3, 4]
 
 
-def test_an_even_spread_is_kept_by_the_home_whatever_the_leader_orders():
+def test_home_enforces_even_spread_regardless_of_leader_placements():
     cluster = Cluster(6)
     filler = cluster.submit("n3", JobSpec("filler", ("true",), Resources(950, 64 * MIB), array=ArrayRange(0, 5)))
     job = cluster.submit("n2", spec(tasks=9, spread="rack"))
     cluster.run(5)
-    assert (sum(cluster.on("n3", filler).values()), cluster.on("n2", job)) == (6, {})
-    cluster.world.hosts["n3"].ask(CancelJob(filler, 0.0), lambda _: None)
+    assert (sum(cluster.tasks_per_node("n3", filler).values()), cluster.tasks_per_node("n2", job)) == (6, {})
+    cluster.world.hosts["n3"].request(CancelJob(filler, 0.0), lambda _: None)
     for _ in range(100):
         cluster.run(0.2)
         racks = Counter({"a": 0, "b": 0, "c": 0})
@@ -302,5 +302,5 @@ def test_an_even_spread_is_kept_by_the_home_whatever_the_leader_orders():
     assert sorted(racks.values()) == [3, 3, 3]
 
 
-def test_every_policy_that_may_be_set_is_there() -> None:
+def test_every_configurable_policy_is_implemented() -> None:
     assert tuple(POLICIES) == PLACEMENT_POLICIES

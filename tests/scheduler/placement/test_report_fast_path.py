@@ -13,15 +13,15 @@ from sim.agents.machines import Host, Links, Machines
 NODE = Resources(8000, 8 << 30)
 
 
-class Checked(Machines):
+class CheckedMachines(Machines):
     """After every word of another node it is tried whether any part of the machine had more to do."""
 
     reports = undone = 0
 
     def post(self, host, event):
         super().post(host, event)
-        told = isinstance(event, MessagesReceived) and [type(each) for each in decode(event.message, 1 << 20)]
-        if isinstance(event, GossipReceived) or told == [ReportUpdate]:
+        item_types = isinstance(event, MessagesReceived) and [type(each) for each in decode(event.message, 1 << 20)]
+        if isinstance(event, GossipReceived) or item_types == [ReportUpdate]:
             rest = host.agent._finish(Effects(self.kernel.now))
             self.reports += 1
             self.undone += bool(rest.actions or rest.changes or rest.notices)
@@ -30,10 +30,10 @@ class Checked(Machines):
         return self.kernel.random(str(id_)).expovariate(0.2)
 
 
-def test_after_each_report_of_another_node_nothing_is_left_undone():
+def test_handling_a_report_leaves_no_pending_work():
     rng = random.Random(1)
     hosts = [Host(f"n{number}", number, NODE) for number in range(1, 7)]
-    cluster = Checked(hosts, [host.name for host in hosts], Links(gossip_s=0.2))
+    cluster = CheckedMachines(hosts, [host.name for host in hosts], Links(gossip_s=0.2))
     cluster.start_all()
     for number in range(200):  # now and then more than there is room for, and then nobody waits again
         at_s = 5.0 + number // 50 * 40 + rng.random() * 5

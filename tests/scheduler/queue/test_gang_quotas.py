@@ -12,7 +12,7 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.script import Script
 from scheduler.placement.requirements import requirements
-from tests.scheduler.queue.test_preemption import put
+from tests.scheduler.queue.test_preemption import set_setting
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 LICENSED = replace(SPEC, queueing=Queueing(licences={"solver": 1}))
@@ -25,25 +25,25 @@ def states(cluster: Cluster, *jobs: int) -> list[State]:
 
 def test_gang_respects_user_cpu_limit() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    put(cluster, "user/user", User(cpu_milli_max=2 * SPEC.request.cpu_milli))
+    set_setting(cluster, "user/user", User(cpu_milli_max=2 * SPEC.request.cpu_milli))
     gang = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=3)))
     assert states(cluster, gang) == [State.PENDING]
-    put(cluster, "user/user", User(cpu_milli_max=3 * SPEC.request.cpu_milli))
+    set_setting(cluster, "user/user", User(cpu_milli_max=3 * SPEC.request.cpu_milli))
     assert states(cluster, gang) == [State.RUNNING]
 
 
 def test_gang_waits_for_a_licence_for_each_member() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    put(cluster, "licence/solver", Licence(count=3))
+    set_setting(cluster, "licence/solver", Licence(count=3))
     jobs = [cluster.submit("n1", replace(LICENSED, gang=Gang(nodes=2))) for _ in range(2)]
     assert states(cluster, *jobs) == [State.RUNNING, State.PENDING]
-    cluster.world.hosts["n1"].ask(CancelJob(jobs[0], 0.0), lambda _: None)
+    cluster.world.hosts["n1"].request(CancelJob(jobs[0], 0.0), lambda _: None)
     assert states(cluster, *jobs) == [State.CANCELLED, State.RUNNING]
 
 
 def test_multi_node_batch_script_uses_its_licence_once() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    put(cluster, "licence/solver", Licence(count=2))
+    set_setting(cluster, "licence/solver", Licence(count=2))
     script = replace(LICENSED, argv=(), script=Script(text="#!/bin/sh\n"), gang=Gang(nodes=3))
     labels = tuple((each.label, each.values[0]) for each in requirements(script))
     for host in cluster.world.hosts.values():

@@ -27,9 +27,9 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
-from scheduler.queue.fair_share import SLICE
+from scheduler.queue.fair_share import RERANK_BATCH_SIZE
 from scheduler.queue.leader import RERANK_PAUSE_S
-from scheduler.queue.priority_queue import LONG, EquivalenceClass, PriorityQueue
+from scheduler.queue.priority_queue import SORTED_LIST_MIN, EquivalenceClass, PriorityQueue
 from scheduler.queue.rank import Rank, rank
 
 MIB = 1 << 20
@@ -45,30 +45,30 @@ class Relay:
         self.started: list[AllocationId] = []
         self.at: dict[AllocationId, str] = {}
         self.changes: list[object] = []
-        self.mail: list[tuple[str, str, bytes]] = []
+        self.in_flight: list[tuple[str, str, bytes]] = []
         config = SchedulerConfig()
         self.machines = {f"n{n}": Scheduler(config, f"n{n}", n, 1, 0) for n in range(1, 5)}
         for name, machine in self.machines.items():
             self.take(name, machine.restore(0.0, 0.0, {}))
             for other in self.machines:
                 if other != name:
-                    self.give(name, MemberUp(other, int(other[1:]), 1))
+                    self.release(name, MemberUp(other, int(other[1:]), 1))
         for name in workers:
-            self.give(name, ResourcesMeasured(NODE, NODE, Resources()))
+            self.release(name, ResourcesMeasured(NODE, NODE, Resources()))
         for _ in range(30):
             self.now += 0.1
             for name in self.machines:
-                self.give(name, Timer())
+                self.release(name, Timer())
             self.settle()
 
-    def give(self, name: str, event: Event) -> object:
+    def release(self, name: str, event: Event) -> object:
         return self.take(name, self.machines[name].handle(self.now, event)).answer
 
     def take(self, name: str, outcome: Outcome) -> Outcome:
         self.changes += outcome.changes
         for action in outcome.actions:
             if isinstance(action, Send):
-                self.mail.append((name, action.to, action.message))
+                self.in_flight.append((name, action.to, action.message))
             elif isinstance(action, StartContainer):
                 self.started.append(action.allocation.id)
                 self.at[action.allocation.id] = name
@@ -76,23 +76,23 @@ class Relay:
 
     def round(self) -> None:
         """Deliver every message that is on its way; their answers belong to the next round."""
-        mail, self.mail = self.mail, []
-        for sender, to, message in mail:
-            self.give(to, MessagesReceived(sender, message))
+        in_flight, self.in_flight = self.in_flight, []
+        for sender, to, message in in_flight:
+            self.release(to, MessagesReceived(sender, message))
 
     def settle(self) -> None:
-        while self.mail:
+        while self.in_flight:
             self.round()
 
 
-def test_freed_space_is_used_again_within_three_messages():
+def test_freed_capacity_is_reused_within_three_messages():
     relay = Relay()
-    relay.give("n2", SubmitJob("user", JobSpec("job", ("true",), TASK, array=ArrayRange(0, 9)), 0.0))
+    relay.release("n2", SubmitJob("user", JobSpec("job", ("true",), TASK, array=ArrayRange(0, 9)), 0.0))
     relay.settle()
     (first,) = relay.started
-    relay.give("n3", ContainerStarted(first, 0.0))
+    relay.release("n3", ContainerStarted(first, 0.0))
     relay.settle()
-    relay.give("n3", ContainerEnded(first, Result(exit_code=0)))
+    relay.release("n3", ContainerEnded(first, Result(exit_code=0)))
     rounds = 0
     while len(relay.started) == 1:
         relay.round()
@@ -101,48 +101,48 @@ def test_freed_space_is_used_again_within_three_messages():
     assert rounds == 3
 
 
-def gang_and_two_who_wait(*workers: str) -> tuple[Relay, list[AllocationId]]:
+def gang_with_two_pending_jobs(*workers: str) -> tuple[Relay, list[AllocationId]]:
     """A gang runs on both nodes; another waits for both, and behind it a short task that fits where one of them was."""
     relay = Relay(workers)
     for name, nodes, limit_s in (("leaves", 2, 3600.0), ("wide", 2, 3600.0), ("short", 0, 60.0)):
         spec = JobSpec(name, ("true",), TASK, time_limit_s=limit_s, gang=Gang(nodes=nodes) if nodes else None)
-        relay.give("n2", SubmitJob("user", spec, 0.0))
+        relay.release("n2", SubmitJob("user", spec, 0.0))
         relay.settle()
     members = sorted(relay.started)
     assert len(members) == 2
     for id_ in members:
-        relay.give(relay.at[id_], ContainerStarted(id_, 0.0))
+        relay.release(relay.at[id_], ContainerStarted(id_, 0.0))
     relay.settle()
     relay.started.clear()
     return relay, members
 
 
 @pytest.mark.parametrize("workers", [("n3", "n4"), ("n1", "n3"), ("n1", "n2")])
-def test_nobody_slips_past_while_a_gang_is_leaving(workers: tuple[str, str]):
-    relay, members = gang_and_two_who_wait(*workers)
+def test_small_job_does_not_overtake_while_gang_is_finishing(workers: tuple[str, str]):
+    relay, members = gang_with_two_pending_jobs(*workers)
     members.sort(key=lambda id_: relay.at[id_])  # the leader's own first: it sees that room without being told
-    relay.give(relay.at[members[0]], ContainerEnded(members[0], Result(exit_code=0)))
+    relay.release(relay.at[members[0]], ContainerEnded(members[0], Result(exit_code=0)))
     relay.settle()
     assert relay.started == []
-    relay.give(relay.at[members[1]], ContainerEnded(members[1], Result(exit_code=0)))
+    relay.release(relay.at[members[1]], ContainerEnded(members[1], Result(exit_code=0)))
     relay.settle()
     assert [id_.job for id_ in relay.started] == [2002, 2002]
 
 
-def test_who_leaves_a_gang_alone_is_not_waited_for_long():
-    relay, members = gang_and_two_who_wait("n3", "n4")
-    relay.give(relay.at[members[0]], ContainerEnded(members[0], Result(exit_code=0)))
+def test_leader_waits_only_briefly_after_single_gang_member_exits():
+    relay, members = gang_with_two_pending_jobs("n3", "n4")
+    relay.release(relay.at[members[0]], ContainerEnded(members[0], Result(exit_code=0)))
     relay.settle()
     relay.now += SchedulerConfig().gather_s
-    relay.give("n1", Timer())
+    relay.release("n1", Timer())
     relay.settle()
     assert [id_.job for id_ in relay.started] == [3002]
 
 
-def test_an_array_of_100_000_is_one_record_until_its_tasks_start():
+def test_array_of_100_000_is_one_record_until_its_tasks_start():
     relay = Relay()
     before = len(relay.changes)
-    relay.give("n2", SubmitJob("user", JobSpec("job", ("true",), TASK, array=ArrayRange(0, 99_999)), 0.0))
+    relay.release("n2", SubmitJob("user", JobSpec("job", ("true",), TASK, array=ArrayRange(0, 99_999)), 0.0))
     relay.settle()
     rows = [change.table for change in relay.changes[before:] if isinstance(change, Put)]
     assert rows.count("jobs") == 1
@@ -150,47 +150,47 @@ def test_an_array_of_100_000_is_one_record_until_its_tasks_start():
     assert len(relay.machines["n1"].waiting()) == 1
 
 
-def test_the_queue_knows_who_waits_longest_whoever_comes_and_goes() -> None:
+def test_queue_tracks_oldest_job_across_adds_and_removes() -> None:
     rng, queue, since_s = random.Random(1), PriorityQueue(), dict[int, float]()
-    wish = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
+    job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
     for step in range(5_000):
         job = rng.randrange(100)
         if rng.random() < 0.5:
             since_s[job] = since_s.get(job, float(step)) if rng.random() < 0.7 else float(step)
-            queue.add(job, rank(rng.randrange(3), since_s[job], job), wish)
+            queue.add(job, rank(rng.randrange(3), since_s[job], job), job_class)
         else:
             since_s.pop(job, None)
             queue.remove(job)
         assert queue.oldest_since_s() == min(since_s.values(), default=None)
 
 
-def test_a_line_is_in_order_however_long_it_gets_and_whoever_moves_in_it() -> None:
+def test_long_queue_stays_sorted_when_ranks_change() -> None:
     rng, queue, ranks = random.Random(1), PriorityQueue(), dict[int, Rank]()
-    wish = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
-    for step in range(4 * LONG):
-        job = rng.randrange(2 * LONG)
+    job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
+    for step in range(4 * SORTED_LIST_MIN):
+        job = rng.randrange(2 * SORTED_LIST_MIN)
         ranks[job] = rank(0, rng.random(), job)
-        queue.add(job, ranks[job], wish)
+        queue.add(job, ranks[job], job_class)
         if step % 5 == 0:
             queue.remove(ranks.popitem()[0])
-    assert len(queue) == len(ranks) > LONG
+    assert len(queue) == len(ranks) > SORTED_LIST_MIN
     assert list(queue.jobs()) == sorted(ranks, key=lambda job: ranks[job])
     queue.begin_pass(1)
     assert queue.next_active(NODE) == queue.first(1)[0]
 
 
-def test_a_line_tries_only_what_room_that_came_could_take():
-    line = PriorityQueue()
+def test_queue_retries_only_jobs_that_fit_freed_capacity():
+    queue = PriorityQueue()
     for job in range(1000):
-        line.add(job, rank(0, float(job), job), EquivalenceClass(Resources(100 * (1 + job % 10), MIB), (), 0, 60.0))
-    line.begin_pass(1000)
-    while line.next_active(NODE) is not None:
+        queue.add(job, rank(0, float(job), job), EquivalenceClass(Resources(100 * (1 + job % 10), MIB), (), 0, 60.0))
+    queue.begin_pass(1000)
+    while queue.next_active(NODE) is not None:
         pass
-    line.activate_fitting([Resources(250, MIB)])
-    assert [line.next_active(NODE) for _ in range(3)] == [0, 1, None]
+    queue.activate_fitting([Resources(250, MIB)])
+    assert [queue.next_active(NODE) for _ in range(3)] == [0, 1, None]
 
 
-def leader_with_line(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler, list[Report]]:
+def leader_with_queue(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler, list[Report]]:
     """A leader of 100 full nodes and a line of so many jobs of so many sizes, of owners in turn."""
     leader = Scheduler(SchedulerConfig(gather_s=0), "n1", 1, 1, 0)
     leader.restore(0.0, 0.0, {})
@@ -198,8 +198,8 @@ def leader_with_line(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler,
     for number in range(2, 102):
         name = f"n{number}"
         leader.handle(0.0, MemberUp(name, number, 1))
-        room = Resources(64_000, 1 << 38)
-        reports.append(Report(name, number, 1, 1, room, room, room))
+        capacity = Resources(64_000, 1 << 38)
+        reports.append(Report(name, number, 1, 1, capacity, capacity, capacity))
         leader.handle(0.0, MessagesReceived(name, b"".join(encode([ReportUpdate(reports[-1])], 1 << 20))))
     outcome = leader.handle(1.0, Timer())
     sends = [action for action in outcome.actions if isinstance(action, Send)]
@@ -225,8 +225,8 @@ def leader_with_line(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler,
     return leader, reports
 
 
-def test_a_pass_over_a_hundred_thousand_waiting_jobs_keeps_the_agent_responsive():
-    leader, reports = leader_with_line(100_000, 500)
+def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
+    leader, reports = leader_with_queue(100_000, 500)
     assert len(leader.waiting()) == 100_000
     old = reports[0]
     half = Resources(32_000, 1 << 37)
@@ -240,8 +240,8 @@ def test_a_pass_over_a_hundred_thousand_waiting_jobs_keeps_the_agent_responsive(
     assert took_s < 0.25, f"{took_s * 1000:.0f} ms"
 
 
-def test_a_line_is_ranked_anew_with_pauses_for_others_and_one_pass_at_its_end():
-    leader, _ = leader_with_line(20 * SLICE, 1, owners=3)
+def test_reranking_is_done_in_slices_with_one_final_pass():
+    leader, _ = leader_with_queue(20 * RERANK_BATCH_SIZE, 1, owners=3)
     shares, passes = leader.parts.leader.waitlist.shares, leader.counts[Count.SCHEDULING_PASS]
     charges = UsageCharges((("", "u0", 100.0), ("", "u1", 10.0), ("", "u2", 1.0)))
     leader.handle(2.0, MessagesReceived("n2", b"".join(encode([charges], 1 << 20))))
@@ -253,8 +253,8 @@ def test_a_line_is_ranked_anew_with_pauses_for_others_and_one_pass_at_its_end():
     assert 1 <= leader.counts[Count.SCHEDULING_PASS] - passes <= 3
 
 
-def test_reports_cost_no_pass_while_nobody_waits_and_are_known_when_somebody_does():
-    leader, reports = leader_with_line(0, 1)
+def test_reports_trigger_no_pass_on_empty_queue_but_are_used_later():
+    leader, reports = leader_with_queue(0, 1)
     passes = []
     for old in reports:
         fresh = Report(old.node, old.number, 1, 2, old.capacity, old.allocatable, NODE)

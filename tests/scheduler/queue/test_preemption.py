@@ -10,7 +10,7 @@ import pytest
 
 from scheduler.model.events import ContainerStarted, MemberDown, MemberUp, SetSetting
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
-from scheduler.model.messages import Item, Preempt, PreemptAnswer, PreemptTasks
+from scheduler.model.messages import Item, Preempt, PreemptResponse, PreemptTasks
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition, Preemption, PreemptMode
 from scheduler.model.spec.gang import Gang
@@ -26,24 +26,24 @@ WHOLE = Resources(1000, 64 * MIB)
 PREEMPTING = Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0)
 
 
-def put(cluster: Cluster, name: str, value: AnySetting) -> None:
+def set_setting(cluster: Cluster, name: str, value: AnySetting) -> None:
     host = cluster.world.hosts["n1"]
-    host.ask(SetSetting(name, value, host.unix()), lambda _: None)
+    host.request(SetSetting(name, value, host.unix()), lambda _: None)
     cluster.run(0.2)
 
 
-def tiered(nodes: int = 2, **policy: object) -> Cluster:
+def tiered_cluster(nodes: int = 2, **policy: object) -> Cluster:
     cluster = Cluster(nodes=nodes, run_mean_s=1e6)
-    put(cluster, "partition/high", Partition(tier=10))
-    put(cluster, "partition/higher", Partition(tier=20))
-    put(cluster, "preemption/default", Preemption(**{"mode": PreemptMode.REQUEUE, "run_min_s": 0.0, **policy}))
+    set_setting(cluster, "partition/high", Partition(tier=10))
+    set_setting(cluster, "partition/higher", Partition(tier=20))
+    set_setting(cluster, "preemption/default", Preemption(**{"mode": PreemptMode.REQUEUE, "run_min_s": 0.0, **policy}))
     cluster.run(15)
     return cluster
 
 
-def spec(partition: str = "", **facts: object) -> JobSpec:
+def spec(partition: str = "", **fields: object) -> JobSpec:
     return msgspec.structs.replace(
-        SPEC, **{"request": WHOLE, "stop_grace_s": 1.0, "queueing": Queueing(partition=partition), **facts}
+        SPEC, **{"request": WHOLE, "stop_grace_s": 1.0, "queueing": Queueing(partition=partition), **fields}
     )
 
 
@@ -55,8 +55,8 @@ def running(cluster: Cluster, jobs: list[int]) -> list[int]:
     return [job for job in jobs if task(cluster, job).state is State.RUNNING]
 
 
-def test_a_higher_tier_takes_the_youngest_task_and_no_more_than_it_needs() -> None:
-    cluster = tiered(nodes=1)
+def test_higher_tier_preempts_only_needed_tasks_youngest_first() -> None:
+    cluster = tiered_cluster(nodes=1)
     half = Resources(400, 64 * MIB)
     low = []
     for _ in range(2):
@@ -68,8 +68,8 @@ def test_a_higher_tier_takes_the_youngest_task_and_no_more_than_it_needs() -> No
     assert task(cluster, low[1]).reason.startswith(f"preempted on n1 for job {high} (tier 10)")
 
 
-def test_what_gave_way_runs_again_when_there_is_room_and_has_lost_no_try() -> None:
-    cluster = tiered(nodes=1)
+def test_preempted_task_restarts_without_counting_toward_attempt_limit() -> None:
+    cluster = tiered_cluster(nodes=1)
     low = cluster.submit("n1", spec(attempts_max=1))
     cluster.run(2)
     high = cluster.submit("n1", spec("high", time_limit_s=20.0))
@@ -80,8 +80,8 @@ def test_what_gave_way_runs_again_when_there_is_room_and_has_lost_no_try() -> No
 
 
 @pytest.mark.parametrize("gang", [None, Gang(nodes=1)])
-def test_what_ends_in_order_when_it_is_stopped_has_not_succeeded(gang: Gang | None) -> None:
-    cluster = tiered(nodes=1)
+def test_clean_exit_after_preemption_is_not_success(gang: Gang | None) -> None:
+    cluster = tiered_cluster(nodes=1)
     low = cluster.submit("n1", spec(stop_grace_s=5.0, gang=gang))
     cluster.run(2)
     high = cluster.submit("n1", spec("high", time_limit_s=20.0))
@@ -94,8 +94,8 @@ def test_what_ends_in_order_when_it_is_stopped_has_not_succeeded(gang: Gang | No
 
 
 @pytest.mark.parametrize("partition", ["", "high"])
-def test_nobody_takes_from_the_same_tier_or_a_higher_one(partition: str) -> None:
-    cluster = tiered(nodes=1)
+def test_same_or_higher_tier_is_not_preempted(partition: str) -> None:
+    cluster = tiered_cluster(nodes=1)
     first = cluster.submit("n1", spec("high"))
     cluster.run(2)
     second = cluster.submit("n1", spec(partition, priority=1000))
@@ -103,8 +103,8 @@ def test_nobody_takes_from_the_same_tier_or_a_higher_one(partition: str) -> None
     assert running(cluster, [first, second]) == [first]
 
 
-def test_nothing_is_taken_while_it_is_off() -> None:
-    cluster = tiered(nodes=1, mode=PreemptMode.OFF)
+def test_nothing_is_preempted_when_preemption_is_off() -> None:
+    cluster = tiered_cluster(nodes=1, mode=PreemptMode.OFF)
     low = cluster.submit("n1", spec())
     cluster.run(2)
     high = cluster.submit("n1", spec("high"))
@@ -112,8 +112,8 @@ def test_nothing_is_taken_while_it_is_off() -> None:
     assert running(cluster, [low, high]) == [low]
 
 
-def test_a_task_may_run_for_its_shortest_time_before_it_is_taken() -> None:
-    cluster = tiered(nodes=1, run_min_s=30.0)
+def test_task_runs_for_minimum_time_before_preemption() -> None:
+    cluster = tiered_cluster(nodes=1, run_min_s=30.0)
     low = cluster.submit("n1", spec())
     cluster.run(2)
     high = cluster.submit("n1", spec("high"))
@@ -123,8 +123,8 @@ def test_a_task_may_run_for_its_shortest_time_before_it_is_taken() -> None:
     assert running(cluster, [low, high]) == [high]
 
 
-def test_a_task_that_gave_way_as_often_as_is_allowed_stays() -> None:
-    cluster = tiered(nodes=1, times_max=1)
+def test_task_at_preemption_limit_is_not_preempted_again() -> None:
+    cluster = tiered_cluster(nodes=1, times_max=1)
     low = cluster.submit("n1", spec())
     cluster.run(2)
     cluster.submit("n1", spec("high", time_limit_s=12.0))
@@ -138,8 +138,8 @@ def test_a_task_that_gave_way_as_often_as_is_allowed_stays() -> None:
     assert list(cluster.agent("n1").parts.executor.preemption._declined.values()) == [inf]
 
 
-def test_a_gang_gives_way_as_a_whole_and_another_takes_nodes_as_one() -> None:
-    cluster = tiered(nodes=2)
+def test_gang_is_preempted_and_preempts_as_a_unit() -> None:
+    cluster = tiered_cluster(nodes=2)
     low = cluster.submit("n1", spec(gang=Gang(nodes=2)))
     cluster.run(3)
     assert {each.state for each in cluster.agent("n1").job(low).tasks} == {State.RUNNING}
@@ -155,8 +155,8 @@ def test_a_gang_gives_way_as_a_whole_and_another_takes_nodes_as_one() -> None:
     assert AllocationId(low, 0, 3) not in cluster.world.hosts["n1"].containers
 
 
-def test_freed_room_goes_to_the_one_it_was_freed_for() -> None:
-    cluster = tiered(nodes=1)
+def test_freed_capacity_goes_to_preempting_job() -> None:
+    cluster = tiered_cluster(nodes=1)
     low = cluster.submit("n1", spec(stop_grace_s=5.0))
     cluster.run(2)
     high = cluster.submit("n1", spec("high"))
@@ -167,8 +167,8 @@ def test_freed_room_goes_to_the_one_it_was_freed_for() -> None:
     assert all(task(cluster, job).attempt == 0 for job in others)
 
 
-def test_a_waiting_job_is_told_that_room_is_being_made_for_it() -> None:
-    cluster = tiered(nodes=2)
+def test_pending_job_reports_preemption_in_progress() -> None:
+    cluster = tiered_cluster(nodes=2)
     for _ in range(2):
         cluster.submit("n2", spec(stop_grace_s=5.0))
     cluster.run(2)
@@ -177,23 +177,23 @@ def test_a_waiting_job_is_told_that_room_is_being_made_for_it() -> None:
     assert "room is being made for it on 1 node, by preempting lower tiers" in cluster.agent("n2").explain(high).summary
 
 
-def test_a_waiting_job_is_told_when_its_reservation_begins() -> None:
-    cluster = tiered(nodes=1)
+def test_pending_job_reports_expected_start() -> None:
+    cluster = tiered_cluster(nodes=1)
     cluster.submit("n1", spec("high", time_limit_s=50.0))
     cluster.run(2)
     waiting = cluster.submit("n1", spec("high"))
     cluster.run(3)
     now = cluster.world.kernel.now
-    told_s = cluster.agent("n1").explain(waiting, now).start_in_s
+    explained_s = cluster.agent("n1").explain(waiting, now).start_in_s
     (row,) = cluster.agent("n1").waiting(now)
-    assert told_s is not None
+    assert explained_s is not None
     assert row.start_in_s is not None
-    assert 40 < told_s < 50
-    assert abs(told_s - row.start_in_s) < 3
+    assert 40 < explained_s < 50
+    assert abs(explained_s - row.start_in_s) < 3
 
 
-def test_the_leader_killed_in_the_middle_takes_no_second_victim() -> None:
-    cluster = tiered(nodes=3)
+def test_leader_crash_during_preemption_causes_no_second_victim() -> None:
+    cluster = tiered_cluster(nodes=3)
     low = [cluster.submit("n3", spec(stop_grace_s=5.0)) for _ in range(3)]
     cluster.run(3)
     high = cluster.submit("n3", spec("high"))
@@ -204,7 +204,7 @@ def test_the_leader_killed_in_the_middle_takes_no_second_victim() -> None:
     assert len(running(cluster, low)) == 2
 
 
-def test_worlds_with_tiers_break_no_promise_and_do_preempt() -> None:
+def test_simulations_with_tiers_preempt_and_keep_invariants() -> None:
     preempted = 0
     for seed in range(6):
         on = FaultKinds(preemption=True, wide_load=True, gangs=seed % 2 == 0, arrays=seed % 3 == 0, loss=seed % 4 == 0)
@@ -215,34 +215,34 @@ def test_worlds_with_tiers_break_no_promise_and_do_preempt() -> None:
     assert preempted > 2
 
 
-def test_a_home_that_goes_away_before_it_lets_a_task_go_is_not_waited_for() -> None:
+def test_preemption_does_not_wait_for_unreachable_home() -> None:
     worker = Worker()
     for name, value in {"partition/high": Partition(tier=10), "preemption/default": PREEMPTING}.items():
-        worker.give(SetSetting(name, value, 1.0))
+        worker.handle(SetSetting(name, value, 1.0))
     worker.admit("n2", 1002)
-    worker.give(ContainerStarted(AllocationId(1002, 0, 1), 1.0))
+    worker.handle(ContainerStarted(AllocationId(1002, 0, 1), 1.0))
     worker.hold(1004, rank=(-10.0, 1.0))
-    ask = Preempt(1001, 2, 1004, 10, WHOLE)
-    assert kinds(worker.hear("n1", ask)) == {PreemptTasks, PreemptAnswer}
-    assert answers(worker.give(MemberDown("n2"))) == [False]
+    request = Preempt(1001, 2, 1004, 10, WHOLE)
+    assert kinds(worker.receive("n1", request)) == {PreemptTasks, PreemptResponse}
+    assert preempt_results(worker.handle(MemberDown("n2"))) == [False]
     worker.wait(5.0)
     worker.hold(1004, rank=(-10.0, 1.0), sequence=3)
-    assert answers(worker.hear("n1", ask)) == [False]
-    worker.give(MemberUp("n2", 2, 2))
-    assert kinds(worker.hear("n1", ask)) == {PreemptTasks, PreemptAnswer}
+    assert preempt_results(worker.receive("n1", request)) == [False]
+    worker.handle(MemberUp("n2", 2, 2))
+    assert kinds(worker.receive("n1", request)) == {PreemptTasks, PreemptResponse}
 
 
-def kinds(said: list[Item]) -> set[type[Item]]:
-    return {type(item) for item in said} & {PreemptTasks, PreemptAnswer}
+def kinds(sent: list[Item]) -> set[type[Item]]:
+    return {type(item) for item in sent} & {PreemptTasks, PreemptResponse}
 
 
-def answers(said: list[Item]) -> list[bool]:
-    return [item.enough for item in said if isinstance(item, PreemptAnswer)]
+def preempt_results(sent: list[Item]) -> list[bool]:
+    return [item.enough for item in sent if isinstance(item, PreemptResponse)]
 
 
 @pytest.mark.parametrize("shape", [{}, {"array": ArrayRange(0, 1)}, {"gang": Gang(nodes=2)}], ids=str)
 def test_preempted_job_that_must_not_rerun_ends(shape: dict[str, object]) -> None:
-    cluster = tiered(nodes=2 if shape else 1)
+    cluster = tiered_cluster(nodes=2 if shape else 1)
     low = cluster.submit("n1", spec(on_lost=OnLost.FAIL, **shape))
     cluster.run(3)
     cluster.submit("n1", spec("high", time_limit_s=20.0))
@@ -255,7 +255,7 @@ def test_preempted_job_that_must_not_rerun_ends(shape: dict[str, object]) -> Non
 
 @pytest.mark.parametrize(("on_lost", "attempts"), [(OnLost.FAIL, 1), (OnLost.REQUEUE, 2)])
 def test_gang_restarts_after_a_member_failed_to_start_only_if_it_may_rerun(on_lost: OnLost, attempts: int) -> None:
-    cluster = tiered(nodes=3)
+    cluster = tiered_cluster(nodes=3)
     gang = cluster.submit("n1", spec(on_lost=on_lost, gang=Gang(nodes=2)))
     cluster.run(3)
     host = cluster.world.hosts[task(cluster, gang, 1).node]

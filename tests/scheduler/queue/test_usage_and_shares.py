@@ -22,13 +22,13 @@ from scheduler.model.spec.script import Script
 from scheduler.model.spec.user import HOST
 from scheduler.model.task import Result
 from scheduler.queue import fair_share, waitlist
-from scheduler.queue.fair_share import MANY, SLICE, FairShare
+from scheduler.queue.fair_share import ANCHOR_JOBS_MIN, RERANK_BATCH_SIZE, FairShare
 from scheduler.queue.rank import Rank, rank
 from scheduler.settings.store import ClusterSettings
 from sim.faults.plan import draw_plan
 from sim.faults.world import World
 from tests.scheduler.home.test_home_properties import Dispatcher
-from tests.scheduler.parts import shared_by
+from tests.scheduler.parts import make_shared
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
 jobs = st.tuples(st.integers(-5, 5), st.floats(0, 1e6), st.floats(0, 1))
@@ -36,7 +36,7 @@ weights = st.builds(Ranking, priority_s=st.floats(0, 1e5), share_s=st.floats(0, 
 
 
 @given(jobs, jobs, weights)
-def test_a_job_is_never_overtaken_by_one_later_than_priority_and_share_are_worth(
+def test_overtaking_is_bounded_by_priority_and_share_weights(
     mine: tuple[int, float, float], other: tuple[int, float, float], by: Ranking
 ) -> None:
     worth_s = (other[0] - mine[0]) * by.priority_s + (other[2] - mine[2]) * by.share_s
@@ -45,7 +45,7 @@ def test_a_job_is_never_overtaken_by_one_later_than_priority_and_share_are_worth
 
 
 @given(jobs, jobs, weights, st.floats(-1e6, 1e6))
-def test_two_observers_with_different_clocks_sort_alike(
+def test_rank_order_is_independent_of_clock_offset(
     first: tuple[int, float, float], second: tuple[int, float, float], by: Ranking, offset_s: float
 ) -> None:
     def order(shift_s: float) -> float:
@@ -61,7 +61,7 @@ charges = st.lists(
 
 
 @given(charges)
-def test_factors_are_between_0_and_1_and_1_for_who_used_nothing(charged: list[tuple[str, str, float]]) -> None:
+def test_share_factor_is_in_unit_interval_and_1_without_usage(charged: list[tuple[str, str, float]]) -> None:
     shares = FairShare(ClusterSettings())
     shares.on_usage_charges("n1", tuple(charged))
     for account in ("", "a", "b", "c"):
@@ -71,7 +71,7 @@ def test_factors_are_between_0_and_1_and_1_for_who_used_nothing(charged: list[tu
 
 
 @given(charges, st.integers(0, 7))
-def test_it_does_not_matter_at_which_home_something_was_used(charged: list[tuple[str, str, float]], cut: int) -> None:
+def test_share_factor_is_independent_of_reporting_home(charged: list[tuple[str, str, float]], cut: int) -> None:
     together, apart = FairShare(ClusterSettings()), FairShare(ClusterSettings())
     together.on_usage_charges("n1", tuple(charged))
     apart.on_usage_charges("n1", tuple(charged[:cut]))
@@ -81,7 +81,7 @@ def test_it_does_not_matter_at_which_home_something_was_used(charged: list[tuple
             assert together.factor(account, user) == pytest.approx(apart.factor(account, user))
 
 
-def test_more_shares_bear_more_use() -> None:
+def test_more_shares_allow_more_usage() -> None:
     settings = ClusterSettings()
     shares = FairShare(settings)
     shares.on_usage_charges("n1", (("a", "ana", 100.0), ("b", "ben", 100.0)))
@@ -91,7 +91,7 @@ def test_more_shares_bear_more_use() -> None:
     assert shares.factor("a", "ana") > shares.factor("b", "ben")
 
 
-def test_only_jobs_of_whom_the_factor_moved_are_ranked_anew_and_never_all_at_once() -> None:
+def test_only_jobs_with_changed_factor_are_reranked_in_slices() -> None:
     settings = ClusterSettings()
     shares = FairShare(settings)
     for job in range(500):
@@ -101,7 +101,7 @@ def test_only_jobs_of_whom_the_factor_moved_are_ranked_anew_and_never_all_at_onc
     ranked: list[int] = []
     while shares.stale:
         ranked += (some := shares.next_stale())
-        assert 0 < len(some) <= SLICE
+        assert 0 < len(some) <= RERANK_BATCH_SIZE
     assert sorted(ranked) == list(range(500))
     shares.on_usage_charges("n1", (("a", "ana", 100.1),))
     shares.on_settings()
@@ -114,26 +114,26 @@ def test_only_jobs_of_whom_the_factor_moved_are_ranked_anew_and_never_all_at_onc
     assert not shares.stale
 
 
-def test_where_one_owner_has_very_many_waiting_the_others_are_ranked_anew() -> None:
+def test_other_owners_are_reranked_instead_of_dominant_owner() -> None:
     shares = FairShare(ClusterSettings())
-    for job in range(MANY):
+    for job in range(ANCHOR_JOBS_MIN):
         shares.enter("a", "ana", job)
     shares.on_usage_charges("n1", (("a", "ana", 100.0),))
     assert not shares.stale
-    shares.enter("b", "ben", MANY)
+    shares.enter("b", "ben", ANCHOR_JOBS_MIN)
     shares.on_usage_charges("n2", (("b", "ben", 1000.0),))
-    assert shares.next_stale() == [MANY]
+    assert shares.next_stale() == [ANCHOR_JOBS_MIN]
     assert not shares.stale
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_order_is_that_of_the_factors_whoever_is_ranked_anew(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fair_share, "MANY", seed % 5 * 10)
-    monkeypatch.setattr(fair_share, "SLICE", 7)
+def test_queue_order_matches_factors_after_incremental_reranking(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fair_share, "ANCHOR_JOBS_MIN", seed % 5 * 10)
+    monkeypatch.setattr(fair_share, "RERANK_BATCH_SIZE", 7)
     for module in (fair_share, waitlist):
         monkeypatch.setattr(module, "RERANK_THRESHOLD", 0.0)
     rng, settings = random.Random(seed), ClusterSettings()
-    line = waitlist.Waitlist(shared_by(SchedulerConfig(), settings=settings), lambda _: True)
+    pending_jobs = waitlist.Waitlist(make_shared(SchedulerConfig(), settings=settings), lambda _: True)
     owners, version = [("a", "ana"), ("a", "eve"), ("b", "ben")], 0
     for step in range(300):
         account, user = rng.choices(owners, (6, 2, 1))[0]
@@ -142,42 +142,42 @@ def test_the_order_is_that_of_the_factors_whoever_is_ranked_anew(seed: int, monk
             case 0:
                 known = rng.sample(owners, rng.randrange(4))
                 charges = tuple((*each, rng.choice((0.0, rng.uniform(0, 1e4)))) for each in known)
-                line.shares.on_usage_charges(f"n{rng.randrange(3)}", charges)
+                pending_jobs.shares.on_usage_charges(f"n{rng.randrange(3)}", charges)
             case 1:
-                line.remove(job)
+                pending_jobs.remove(job)
             case 2:
                 version += 1
                 account_setting = Account(shares=rng.randrange(1, 5))
                 settings.merge([settings.new_entry(f"account/{account}", account_setting, version, 0.0)], 0.0)
-                line.shares.on_settings()
+                pending_jobs.shares.on_settings()
             case 3:
-                line.rerank_batch()
-            case _ if job not in line.entries:
+                pending_jobs.rerank_batch()
+            case _ if job not in pending_jobs.entries:
                 pending = PendingJob(
                     job, 1, step, 1, 0, 0, rng.randrange(3), since_s, 0.0, Resources(1, 1), owner=user, account=account
                 )
-                line.enter(0.0, "n1", pending, 1)
-    while line.shares.stale:
-        line.rerank_batch()
+                pending_jobs.enter(0.0, "n1", pending, 1)
+    while pending_jobs.shares.stale:
+        pending_jobs.rerank_batch()
 
     def by_factor(job: int) -> Rank:
-        known = line.entries[job]
-        factor = line.shares.factor(known.pending.account, known.pending.owner)
+        known = pending_jobs.entries[job]
+        factor = pending_jobs.shares.factor(known.pending.account, known.pending.owner)
         return rank(known.pending.priority, known.queued.rank.since_s, job, factor)
 
-    assert list(line.queue.jobs()) == sorted(line.entries, key=by_factor)
+    assert list(pending_jobs.queue.jobs()) == sorted(pending_jobs.entries, key=by_factor)
 
 
-def test_a_very_long_line_is_ranked_anew_without_keeping_anybody_waiting() -> None:
+def test_reranking_long_queue_does_not_block_scheduling() -> None:
     """The leader goes on serving meanwhile, and comes to the end of it."""
     cluster = Cluster(run_mean_s=20.0)
-    jobs = [cluster.submit("n2") for _ in range(3 * SLICE)]
+    jobs = [cluster.submit("n2") for _ in range(3 * RERANK_BATCH_SIZE)]
     cluster.run(120)
     leader = next(each for each in map(cluster.agent, ("n1", "n2", "n3")) if each.parts.leader.leading).parts.leader
     assert not leader.waitlist.shares.stale
     factor = leader.waitlist.shares.factor("", "user")
     assert factor < 1
-    assert leader.waitlist.waiting > SLICE
+    assert leader.waitlist.waiting > RERANK_BATCH_SIZE
     for job, entry in leader.waitlist.in_order():
         assert job in jobs
         assert entry.queued.rank.score == pytest.approx(
@@ -186,7 +186,7 @@ def test_a_very_long_line_is_ranked_anew_without_keeping_anybody_waiting() -> No
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_homes_count_by_day_and_by_job_is_the_same_whatever_goes_wrong(seed: int) -> None:
+def test_daily_and_per_job_usage_agree_under_faults(seed: int) -> None:
     drawn = draw_plan(seed, nodes=4, homes=2, jobs=12)
     world = World(drawn)
     world.run()
@@ -203,7 +203,7 @@ def test_what_homes_count_by_day_and_by_job_is_the_same_whatever_goes_wrong(seed
             assert each.used.succeeded == succeeded, f"seed {seed}, job {each.job}"
 
 
-def test_a_run_is_counted_with_what_it_reserved_and_survives_a_restart() -> None:
+def test_usage_is_charged_by_request_and_survives_restart() -> None:
     cluster = Cluster(run_mean_s=20.0)
     cluster.submit("n2", msgspec.structs.replace(SPEC, request=Resources(500, 64 * MIB)))
     cluster.run(200)
@@ -217,7 +217,7 @@ def test_a_run_is_counted_with_what_it_reserved_and_survives_a_restart() -> None
     assert cluster.agent("n2").usage() == [row]
 
 
-def test_what_was_used_long_ago_weighs_less() -> None:
+def test_old_usage_decays() -> None:
     cluster = Cluster(run_mean_s=20.0)
     cluster.submit("n2")
     cluster.run(200)
@@ -228,14 +228,14 @@ def test_what_was_used_long_ago_weighs_less() -> None:
     assert old == pytest.approx(fresh / 4, rel=0.1)
 
 
-def test_who_used_less_is_served_first_though_they_came_later() -> None:
+def test_lighter_user_is_served_first_despite_later_submission() -> None:
     cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
     whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB))
     submitted: list[tuple[str, int]] = []
 
     def submit(owner: str, spec: JobSpec) -> None:
         host = cluster.world.hosts["n2"]
-        host.ask(SubmitJob(owner, spec, host.unix()), lambda job: submitted.append((owner, int(str(job)))))
+        host.request(SubmitJob(owner, spec, host.unix()), lambda job: submitted.append((owner, int(str(job)))))
         cluster.run(0.2)
 
     for owner in ("greedy",) * 4:
@@ -245,16 +245,16 @@ def test_who_used_less_is_served_first_though_they_came_later() -> None:
     for owner in ("greedy", "greedy", "greedy", "greedy", "modest"):
         submit(owner, whole)
     cluster.run(10)
-    line = [each.job for each in cluster.agent("n1").waiting()]
+    pending_jobs = [each.job for each in cluster.agent("n1").waiting()]
     modest = submitted[-1][1]
-    assert line[0] == modest
+    assert pending_jobs[0] == modest
     host = cluster.world.hosts["n2"]
-    host.ask(SetSetting("ranking/default", Ranking(share_s=0), host.unix()), lambda _: None)
+    host.request(SetSetting("ranking/default", Ranking(share_s=0), host.unix()), lambda _: None)
     cluster.run(2)
     assert [each.job for each in cluster.agent("n1").waiting()][-1] == modest
 
 
-def test_a_made_up_account_is_shown_and_begins_no_new_share_until_an_operator_sets_it() -> None:
+def test_undefined_account_is_shown_but_gets_no_share_until_defined() -> None:
     cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
     whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB), script=Script())
     host, jobs = cluster.world.hosts["n2"], list[int]()
@@ -265,7 +265,7 @@ def test_a_made_up_account_is_shown_and_begins_no_new_share_until_an_operator_se
 
     def submit(owner: str, account: str) -> None:
         spec = msgspec.structs.replace(whole, queueing=Queueing(account=account))
-        host.ask(SubmitJob(owner, spec, host.unix()), lambda job: jobs.append(int(str(job))))
+        host.request(SubmitJob(owner, spec, host.unix()), lambda job: jobs.append(int(str(job))))
         cluster.run(0.2)
 
     for _ in range(4):
@@ -276,18 +276,18 @@ def test_a_made_up_account_is_shown_and_begins_no_new_share_until_an_operator_se
         submit(owner, account)
     cluster.run(10)
     assert {each.account for each in cluster.agent("n1").waiting()} == {""}
-    line = [each.job for each in cluster.agent("n1").waiting()]
-    assert (line[0], line[-1]) == (jobs[-1], jobs[-2])
-    host.ask(SetSetting("account/x1", Account(), host.unix()), lambda _: None)
+    pending_jobs = [each.job for each in cluster.agent("n1").waiting()]
+    assert (pending_jobs[0], pending_jobs[-1]) == (jobs[-1], jobs[-2])
+    host.request(SetSetting("account/x1", Account(), host.unix()), lambda _: None)
     cluster.run(10)
     assert {each.job: each.account for each in cluster.agent("n1").waiting()}[jobs[-2]] == "x1"
 
 
-def test_counters_of_a_job_that_a_repaired_ledger_has_lost_go_as_well_and_its_days_stay() -> None:
+def test_usage_of_job_lost_in_ledger_repair_is_dropped_but_daily_totals_stay() -> None:
     home = Dispatcher()
     lost, kept = home.submit(), home.submit()
-    for node, id_ in home.asked():
-        home.hear(node, Ended(id_, Result(exit_code=0, started_unix_s=1.0, ended_unix_s=2.0)))
+    for node, id_ in home.requested_attempts():
+        home.receive(node, Ended(id_, Result(exit_code=0, started_unix_s=1.0, ended_unix_s=2.0)))
     days = home.machine.usage()
     del home.disk[JOBS][str(lost)]
     home.boot()
@@ -296,10 +296,10 @@ def test_counters_of_a_job_that_a_repaired_ledger_has_lost_go_as_well_and_its_da
     assert f"job/{lost}" not in home.disk[USAGE]
 
 
-def test_who_has_a_node_for_himself_is_charged_with_all_of_it() -> None:
+def test_exclusive_job_is_charged_for_whole_node() -> None:
     cluster = Cluster(run_mean_s=20.0)
-    asked = msgspec.structs.replace(SPEC, request=Resources(100, 64 * MIB))
-    cluster.submit("n2", msgspec.structs.replace(asked, queueing=Queueing(exclusive=True)))
+    small_spec = msgspec.structs.replace(SPEC, request=Resources(100, 64 * MIB))
+    cluster.submit("n2", msgspec.structs.replace(small_spec, queueing=Queueing(exclusive=True)))
     cluster.run(200)
     (row,) = cluster.agent("n2").usage()
     cores = next(node.report.allocatable.cpu_milli for node in cluster.agent("n2").nodes()) / 1000

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from scheduler.model.errors import InvalidSpec
-from scheduler.schedules.times import Times, canonical
+from scheduler.schedules.times import ScheduleTimes, canonical
 
 BERLIN = ZoneInfo("Europe/Berlin")
 ZONES = ("America/Sao_Paulo", "Asia/Kolkata", "Europe/Berlin", "UTC")
@@ -23,20 +23,20 @@ def unix(text: str, zone: ZoneInfo = BERLIN) -> int:
     return int(datetime.fromisoformat(text).replace(tzinfo=zone).timestamp())
 
 
-def moments(times: Times, since: int, count: int) -> list[int]:
+def next_times(times: ScheduleTimes, since: int, count: int) -> list[int]:
     due = [since]
     for _ in range(count):
         due.append(times.next(due[-1]))
     return due[1:]
 
 
-def local(times: Times, since: str, count: int) -> list[str]:
+def local(times: ScheduleTimes, since: str, count: int) -> list[str]:
     """The next moments on Berlin's clocks, with what these are ahead of UTC."""
-    due = moments(times, unix(since), count)
+    due = next_times(times, unix(since), count)
     return [datetime.fromtimestamp(each, BERLIN).strftime("%d %H:%M %z") for each in due]
 
 
-def part(rng: random.Random, low: int, high: int) -> tuple[str, str]:
+def random_field(rng: random.Random, low: int, high: int) -> tuple[str, str]:
     """A part of an expression, as cron and as systemd write it."""
     first, second = sorted(rng.sample(range(low, high + 1), 2))
     step = rng.choice((2, 3, 5))
@@ -50,42 +50,45 @@ def part(rng: random.Random, low: int, high: int) -> tuple[str, str]:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not there")
 @pytest.mark.parametrize("seed", range(40))
-def test_random_expressions_come_when_systemd_says(seed: int):
+def test_random_expressions_match_systemd(seed: int):
     rng = random.Random(seed)
     zone, since = rng.choice(ZONES), rng.randrange(unix("2026-01-01"), unix("2030-01-01"))
     # Where clocks change at night the two differ, as the tests below say.
-    minute, hour = part(rng, 0, 59), part(rng, 0, 23) if zone != "Europe/Berlin" else part(rng, 4, 23)
+    minute, hour = (
+        random_field(rng, 0, 59),
+        random_field(rng, 0, 23) if zone != "Europe/Berlin" else random_field(rng, 4, 23),
+    )
     if hour[0].startswith("*"):
         hour = ("5", "5")
-    day, month, weekday = part(rng, 1, 28), part(rng, 1, 12), ("*", "")
+    day, month, weekday = random_field(rng, 1, 28), random_field(rng, 1, 12), ("*", "")
     if rng.random() < 0.5:
         # With both days said, cron runs on either, and systemd where they meet.
         number = rng.randrange(7)
         day, weekday = ("*", "*"), (str(number), f"{['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat'][number]} ")
-    times = Times(f"{minute[0]} {hour[0]} {day[0]} {month[0]} {weekday[0]}", zone, 0)
+    times = ScheduleTimes(f"{minute[0]} {hour[0]} {day[0]} {month[0]} {weekday[0]}", zone, 0)
     calendar = f"{weekday[1]}*-{month[1]}-{day[1]} {hour[1]}:{minute[1]}:00 {zone}"
-    ours = moments(times, since, 8)
+    ours = next_times(times, since, 8)
     base = datetime.fromtimestamp(since, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    told = subprocess.run(
+    output = subprocess.run(
         ["systemd-analyze", "calendar", "--iterations=8", f"--base-time={base}", calendar],
         env={"TZ": "UTC", "PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=True,
     ).stdout  # fmt: skip
-    theirs = re.findall(r"(?:Next elapse|Iter(?:\.|ation) #\d+): \w+ (\S+ \S+) UTC", told)
+    theirs = re.findall(r"(?:Next elapse|Iter(?:\.|ation) #\d+): \w+ (\S+ \S+) UTC", output)
     assert [datetime.fromtimestamp(each, UTC).strftime("%Y-%m-%d %H:%M:%S") for each in ours] == theirs, calendar
-    for moment in ours:
-        assert times.last(moment, 0) == times.last(moment + 59, 0) == moment
+    for timestamp in ours:
+        assert times.last(timestamp, 0) == times.last(timestamp + 59, 0) == timestamp
 
 
-def test_a_moment_that_the_clocks_skip_comes_once_right_after_the_gap():
-    nightly = Times("30 2 * * *", "Europe/Berlin", 0)
+def test_time_skipped_by_dst_fires_once_after_the_gap():
+    nightly = ScheduleTimes("30 2 * * *", "Europe/Berlin", 0)
     assert local(nightly, "2026-03-28T12:00", 2) == ["29 03:00 +0200", "30 02:30 +0200"]
     after = unix("2026-03-29T03:00")
     assert nightly.last(after + 3600, 0) == after
     assert nightly.last(after - 1, 0) == unix("2026-03-28T02:30")
 
 
-def test_a_moment_that_the_clocks_show_twice_comes_once():
-    nightly = Times("30 2 * * *", "Europe/Berlin", 0)
+def test_time_repeated_by_dst_fires_once():
+    nightly = ScheduleTimes("30 2 * * *", "Europe/Berlin", 0)
     assert local(nightly, "2026-10-24T12:00", 2) == ["25 02:30 +0200", "26 02:30 +0100"]
     first = unix("2026-10-25T02:30")
     for later in (0, 1800, 3600, 5400):
@@ -95,9 +98,9 @@ def test_a_moment_that_the_clocks_show_twice_comes_once():
 
 @pytest.mark.parametrize("day", ["2026-03-28", "2026-10-24"])
 @pytest.mark.parametrize("seed", range(10))
-def test_looking_back_finds_the_same_moments_as_looking_ahead_where_clocks_change(day: str, seed: int):
+def test_last_and_next_agree_across_dst_changes(day: str, seed: int):
     rng = random.Random(seed)
-    times = Times(f"{part(rng, 0, 59)[0]} {part(rng, 0, 6)[0]} * * *", "Europe/Berlin", 0)
+    times = ScheduleTimes(f"{random_field(rng, 0, 59)[0]} {random_field(rng, 0, 6)[0]} * * *", "Europe/Berlin", 0)
     begin, end = unix(f"{day}T12:00"), unix(f"{day}T12:00") + 30 * 3600
     ahead = [begin]
     while ahead[-1] < end:
@@ -106,24 +109,26 @@ def test_looking_back_finds_the_same_moments_as_looking_ahead_where_clocks_chang
         assert times.last(at, 0) == max(each for each in ahead if each <= at), at
 
 
-def test_what_runs_every_hour_follows_the_time_that_passes():
-    hourly = Times("0 * * * *", "Europe/Berlin", 0)
+def test_hourly_schedule_follows_elapsed_time_across_dst_changes():
+    hourly = ScheduleTimes("0 * * * *", "Europe/Berlin", 0)
     for since in ("2026-03-28T23:30", "2026-10-24T23:30"):
-        due = moments(hourly, unix(since), 6)
+        due = next_times(hourly, unix(since), 6)
         assert {later - earlier for earlier, later in itertools.pairwise(due)} == {3600}
 
 
-def test_periods_are_counted_from_the_beginning_and_words_mean_what_cron_has():
-    period = Times("1h30m", "UTC", 1000)
-    assert moments(period, 1000, 2) == [6400, 11800]
+def test_periods_count_from_start_and_keywords_match_cron():
+    period = ScheduleTimes("1h30m", "UTC", 1000)
+    assert next_times(period, 1000, 2) == [6400, 11800]
     assert [period.last(at, 0) for at in (1000, 6399, 6400, 11799)] == [0, 0, 6400, 6400]
     assert period.last(11799, 6400) == 0
-    for words, cron in (
+    for keyword, cron in (
         ("day@03:05", "5 3 * * *"), ("Monday-Friday@18:30", "30 18 * * 1-5"), ("sat,sun@9:00", "0 9 * * 0,6"),
         ("@daily", "0 0 * * *"), ("week", "0 0 * * 0"), ("month@04:00", "0 4 1 * *"), ("hour", "0 * * * *"),
         ("@noon", "0 12 * * *"),
     ):  # fmt: skip
-        assert moments(Times(words, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9), words
+        assert next_times(ScheduleTimes(keyword, "UTC", 0), 10**9, 9) == next_times(
+            ScheduleTimes(cron, "UTC", 0), 10**9, 9
+        ), keyword
 
 
 @pytest.mark.parametrize(
@@ -138,7 +143,7 @@ def test_periods_are_counted_from_the_beginning_and_words_mean_what_cron_has():
 )  # fmt: skip
 def test_words_are_stored_in_a_spelling_that_all_releases_understand(typed: str, stored: str, cron: str):
     assert canonical(typed) == stored
-    assert moments(Times(stored, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9)
+    assert next_times(ScheduleTimes(stored, "UTC", 0), 10**9, 9) == next_times(ScheduleTimes(cron, "UTC", 0), 10**9, 9)
 
 
 @pytest.mark.parametrize("every", ["sunrise", "months", "mon-fried", "mo", "mon,", "wedding@10:00", "hour@3:15"])
@@ -149,4 +154,4 @@ def test_unknown_words_are_refused(every: str):
 
 @pytest.mark.parametrize(("stored", "cron"), [("sunrise", "0 0 * * 0"), ("monthly", "0 0 1 * *")])
 def test_words_stored_by_earlier_releases_still_run(stored: str, cron: str):
-    assert moments(Times(stored, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9)
+    assert next_times(ScheduleTimes(stored, "UTC", 0), 10**9, 9) == next_times(ScheduleTimes(cron, "UTC", 0), 10**9, 9)

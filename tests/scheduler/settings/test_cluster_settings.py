@@ -50,7 +50,7 @@ entries = st.builds(
 
 
 @given(st.lists(entries, max_size=30), st.integers(0, 1000))
-def test_nodes_that_heard_the_same_in_any_order_hold_the_same(heard: list[SettingEntry], seed: int) -> None:
+def test_merge_is_order_independent_and_idempotent(heard: list[SettingEntry], seed: int) -> None:
     first, second = ClusterSettings(), ClusterSettings()
     first.merge(heard, NOW)
     shuffled = heard * 2
@@ -62,7 +62,7 @@ def test_nodes_that_heard_the_same_in_any_order_hold_the_same(heard: list[Settin
 
 
 @given(st.lists(entries, max_size=10), st.lists(entries, max_size=10))
-def test_maps_with_the_same_digest_are_the_same(left: list[SettingEntry], right: list[SettingEntry]) -> None:
+def test_digests_are_equal_exactly_when_settings_are_equal(left: list[SettingEntry], right: list[SettingEntry]) -> None:
     first, second = ClusterSettings(), ClusterSettings()
     first.merge(left, NOW)
     second.merge(right, NOW)
@@ -70,7 +70,7 @@ def test_maps_with_the_same_digest_are_the_same(left: list[SettingEntry], right:
     assert same == (first.digest == second.digest)
 
 
-def test_what_was_removed_does_not_come_back_with_an_older_copy() -> None:
+def test_older_copy_does_not_resurrect_deleted_setting() -> None:
     old, settings = ClusterSettings(), ClusterSettings()
     written = settings.new_entry("licence/a", Licence(count=3), 1, NOW)
     old.merge([written], NOW)
@@ -78,7 +78,7 @@ def test_what_was_removed_does_not_come_back_with_an_older_copy() -> None:
     settings.merge([settings.new_entry("licence/a", None, 2, NOW)], NOW)
     settings.merge(old.entries(), NOW)
     assert settings.get(Licence, "a") is None
-    assert settings.forget(NOW + 40 * 86_400) == ["licence/a"]
+    assert settings.drop_expired(NOW + 40 * 86_400) == ["licence/a"]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_what_was_removed_does_not_come_back_with_an_older_copy() -> None:
         ("ranking/default", Ranking(half_life_s=1), "half_life_s"),
     ],
 )
-def test_what_makes_no_sense_is_refused_by_name(name: str, value: AnySetting, field: str) -> None:
+def test_invalid_setting_is_rejected_with_field_name(name: str, value: AnySetting, field: str) -> None:
     with pytest.raises(InvalidSpec) as refusal:
         ClusterSettings().new_entry(name, value, 1, NOW)
     assert refusal.value.field == field
@@ -111,9 +111,9 @@ def test_what_makes_no_sense_is_refused_by_name(name: str, value: AnySetting, fi
 # --- in a cluster
 
 
-def put(cluster: Cluster, node: str, name: str, value: AnySetting | None) -> None:
+def set_setting(cluster: Cluster, node: str, name: str, value: AnySetting | None) -> None:
     host = cluster.world.hosts[node]
-    host.ask(SetSetting(name, value, host.unix()), lambda _: None)
+    host.request(SetSetting(name, value, host.unix()), lambda _: None)
     cluster.run(2)
 
 
@@ -125,12 +125,12 @@ def running(cluster: Cluster, *jobs: int) -> int:
     return sum(cluster.agent(f"n{job % 1000}").job(job).counts[State.RUNNING] for job in jobs)
 
 
-def test_a_change_reaches_everybody_and_who_was_away_and_lasts() -> None:
+def test_change_reaches_offline_node_and_survives_restarts() -> None:
     cluster = Cluster()
     cluster.world.hosts["n3"].crash()
     cluster.run(5)
-    put(cluster, "n1", "licence/matlab", Licence(count=2))
-    put(cluster, "n2", "user/ana", User(tasks_max=3))
+    set_setting(cluster, "n1", "licence/matlab", Licence(count=2))
+    set_setting(cluster, "n2", "user/ana", User(tasks_max=3))
     cluster.world.hosts["n3"].start()
     cluster.run(10)
     for _ in range(2):
@@ -141,31 +141,31 @@ def test_a_change_reaches_everybody_and_who_was_away_and_lasts() -> None:
         cluster.run(5)
 
 
-def test_a_change_at_a_node_that_has_just_lost_its_ledger_is_the_newest_one() -> None:
+def test_change_on_node_that_just_lost_its_ledger_wins() -> None:
     cluster = Cluster()
     for count in (1, 2, 3):
-        put(cluster, "n2", "licence/matlab", Licence(count=count))
+        set_setting(cluster, "n2", "licence/matlab", Licence(count=count))
     lost = cluster.world.hosts["n2"]
     lost.lose_power()
     lost.lose_disk()
     cluster.run(5)
-    lost.get_power()
-    put(cluster, "n2", "licence/matlab", Licence(count=4))
+    lost.power_on()
+    set_setting(cluster, "n2", "licence/matlab", Licence(count=4))
     cluster.run(30)
-    said = [dict(cluster.agent(name).settings())["licence/matlab"] for name in ("n1", "n2", "n3")]
-    assert said == [Licence(count=4)] * 3
+    reported = [dict(cluster.agent(name).settings())["licence/matlab"] for name in ("n1", "n2", "n3")]
+    assert reported == [Licence(count=4)] * 3
 
 
-def test_licences_are_counted_over_all_homes_and_hold_nobody_else_up() -> None:
+def test_licences_are_counted_across_homes_and_do_not_block_other_jobs() -> None:
     cluster = Cluster(run_mean_s=20.0)
-    put(cluster, "n1", "licence/matlab", Licence(count=3))
+    set_setting(cluster, "n1", "licence/matlab", Licence(count=3))
     jobs = [cluster.submit(f"n{home}", queued(4, licences={"matlab": 1})) for home in (1, 2, 3)]
-    most = 0
+    peak = 0
     for _ in range(100):
         cluster.run(0.5)
-        most = max(most, running(cluster, *jobs))
+        peak = max(peak, running(cluster, *jobs))
         assert running(cluster, *jobs) <= 3
-    assert most == 3
+    assert peak == 3
     waiting = next(job for job in jobs if cluster.agent(f"n{job % 1000}").job(job).counts[State.PENDING])
     assert "licence matlab" in cluster.agent(f"n{waiting % 1000}").explain(waiting).summary
     other = cluster.submit("n2")
@@ -173,25 +173,25 @@ def test_licences_are_counted_over_all_homes_and_hold_nobody_else_up() -> None:
     assert running(cluster, other) == 1
 
 
-def test_a_licence_that_is_not_set_is_refused_and_more_of_it_lets_more_run() -> None:
+def test_unknown_licence_is_rejected_and_higher_count_starts_more_tasks() -> None:
     cluster = Cluster(run_mean_s=5000.0)
     host = cluster.world.hosts["n1"]
     assert host.agent is not None
     with pytest.raises(InvalidSpec, match="a licence of these: none are set"):
         cluster.agent("n1").validate_for("user", queued(licences={"matlab": 1}), host.unix())
-    put(cluster, "n1", "licence/matlab", Licence(count=1))
+    set_setting(cluster, "n1", "licence/matlab", Licence(count=1))
     job = cluster.submit("n3", queued(4, licences={"matlab": 1}))
     cluster.run(5)
     assert running(cluster, job) == 1
-    put(cluster, "n2", "licence/matlab", Licence(count=3))
+    set_setting(cluster, "n2", "licence/matlab", Licence(count=3))
     cluster.run(5)
     assert running(cluster, job) == 3
 
 
 @pytest.mark.parametrize("name", ["user/user", "user/*"])
-def test_a_users_tasks_are_limited_over_all_homes(name: str) -> None:
+def test_user_task_limit_applies_across_homes(name: str) -> None:
     cluster = Cluster(run_mean_s=20.0)
-    put(cluster, "n2", name, User(tasks_max=2))
+    set_setting(cluster, "n2", name, User(tasks_max=2))
     jobs = [cluster.submit(f"n{home}", queued(3)) for home in (1, 2, 3)]
     for _ in range(60):
         cluster.run(0.5)
@@ -199,9 +199,9 @@ def test_a_users_tasks_are_limited_over_all_homes(name: str) -> None:
     assert running(cluster, *jobs) == 2
 
 
-def test_a_limit_holds_when_the_leader_is_lost() -> None:
+def test_user_limit_survives_leader_failure() -> None:
     cluster = Cluster(nodes=4, run_mean_s=5000.0)
-    put(cluster, "n2", "user/user", User(cpu_milli_max=750))
+    set_setting(cluster, "n2", "user/user", User(cpu_milli_max=750))
     job = cluster.submit("n3", queued(9))
     cluster.run(5)
     assert running(cluster, job) == 3
@@ -210,10 +210,10 @@ def test_a_limit_holds_when_the_leader_is_lost() -> None:
     assert cluster.agent("n3").job(job).counts[State.RUNNING] == 3
 
 
-def test_a_partition_gives_nodes_limits_and_defaults() -> None:
+def test_partition_applies_constraints_limits_and_defaults() -> None:
     cluster = Cluster(run_mean_s=5000.0)
     zone_b = (Constraint("zone", Operator.IN, ("b",)),)
-    put(cluster, "n1", "partition/b", Partition(constraints=zone_b, time_limit_max_s=600, users=("user",)))
+    set_setting(cluster, "n1", "partition/b", Partition(constraints=zone_b, time_limit_max_s=600, users=("user",)))
     job = cluster.submit("n3", queued(partition="b"))
     cluster.run(1)
     view = cluster.agent("n3").job(job)
@@ -230,21 +230,21 @@ def test_a_partition_gives_nodes_limits_and_defaults() -> None:
         assert refusal.value.field == field
 
 
-def test_a_closed_partition_keeps_its_jobs_until_it_is_opened() -> None:
+def test_jobs_in_closed_partition_wait_until_it_opens() -> None:
     cluster = Cluster(run_mean_s=5000.0)
-    put(cluster, "n1", "partition/p", Partition(open=False, default=True))
+    set_setting(cluster, "n1", "partition/p", Partition(open=False, default=True))
     job = cluster.submit("n2")
     cluster.run(1)
     assert "partition p is closed" in cluster.agent("n2").explain(job).summary
-    put(cluster, "n3", "partition/p", Partition())
+    set_setting(cluster, "n3", "partition/p", Partition())
     assert running(cluster, job) == 1
 
 
-def test_reserved_nodes_are_left_alone_before_and_during_and_taken_by_whom_they_are_for() -> None:
+def test_reserved_nodes_are_kept_free_for_jobs_of_the_reservation() -> None:
     cluster = Cluster(run_mean_s=30.0)
     now = cluster.world.hosts["n1"].unix()
     value = Reservation(nodes=("n1", "n2"), start_unix_s=now + 60, end_unix_s=now + 160, users=("user",))
-    put(cluster, "n1", "reservation/night", value)
+    set_setting(cluster, "n1", "reservation/night", value)
     endless = cluster.submit("n1", queued(4))
     short = cluster.submit("n2", msgspec.structs.replace(queued(4), time_limit_s=20.0))
     mine = cluster.submit("n3", queued(4, reservation="night"))
@@ -264,14 +264,14 @@ HOUR_S = 3600.0
 def reserve(cluster: Cluster, nodes: tuple[str, ...], in_s: float, for_s: float) -> None:
     start_unix_s = cluster.world.hosts["n1"].unix() + in_s
     value = Reservation(nodes=nodes, start_unix_s=start_unix_s, end_unix_s=start_unix_s + for_s, users=("root",))
-    put(cluster, "n1", "reservation/maint", value)
+    set_setting(cluster, "n1", "reservation/maint", value)
 
 
-def on(cluster: Cluster, job: int) -> list[tuple[str, State]]:
+def placements(cluster: Cluster, job: int) -> list[tuple[str, State]]:
     return [(task.node, task.state) for task in cluster.agent(f"n{job % 1000}").job(job).tasks]
 
 
-def test_what_is_reserved_next_month_keeps_nothing_from_starting_now() -> None:
+def test_distant_reservation_does_not_block_jobs() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1", "n2"), 30 * 86_400, 2 * HOUR_S)
     jobs = [cluster.submit("n1", SERVICE), cluster.submit("n2", SERVICE), cluster.submit("n2")]
@@ -279,7 +279,7 @@ def test_what_is_reserved_next_month_keeps_nothing_from_starting_now() -> None:
     assert running(cluster, *jobs) == 3
 
 
-def test_a_service_runs_until_its_node_is_reserved_and_then_elsewhere_without_a_gap() -> None:
+def test_service_migrates_without_downtime_when_reservation_begins() -> None:
     cluster = Cluster(nodes=3, run_mean_s=1e6)
     cluster.world.hosts["n3"].post(SetAccepting(False))
     cluster.run(1)
@@ -287,7 +287,7 @@ def test_a_service_runs_until_its_node_is_reserved_and_then_elsewhere_without_a_
     service = cluster.submit("n1", SERVICE)
     batch = cluster.submit("n2", msgspec.structs.replace(SPEC, time_limit_s=30.0))
     cluster.run(40)
-    ((node, state),) = on(cluster, service)
+    ((node, state),) = placements(cluster, service)
     assert node in ("n1", "n2")
     assert state is State.RUNNING
     cluster.world.hosts["n3"].post(SetAccepting(True))
@@ -295,24 +295,24 @@ def test_a_service_runs_until_its_node_is_reserved_and_then_elsewhere_without_a_
         cluster.run(0.5)
         containers = [each for host in cluster.world.hosts.values() for each in host.containers.values()]
         assert any(each.running and each.allocation.id.job == service for each in containers)
-    assert on(cluster, service) == [("n3", State.RUNNING)]
+    assert placements(cluster, service) == [("n3", State.RUNNING)]
     assert batch
 
 
-def test_a_service_with_no_place_elsewhere_is_not_stopped_for_a_reservation_and_leaves_when_there_is_one() -> None:
+def test_service_stays_on_reserved_node_until_another_node_is_available() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1", "n2"), 20, HOUR_S)
     service = cluster.submit("n1", msgspec.structs.replace(SERVICE, on_lost=OnLost.SINGLE))
     cluster.run(60)
-    ((node, state),) = on(cluster, service)
+    ((node, state),) = placements(cluster, service)
     assert state is State.RUNNING
     other = "n2" if node == "n1" else "n1"
     reserve(cluster, (node,), -1, HOUR_S)
     cluster.run(30)
-    assert on(cluster, service) == [(other, State.RUNNING)]
+    assert placements(cluster, service) == [(other, State.RUNNING)]
 
 
-def test_a_job_without_a_limit_counts_with_the_estimate_and_runs_on_if_it_takes_longer() -> None:
+def test_job_without_time_limit_is_planned_by_estimate_and_may_overrun_it() -> None:
     cluster = Cluster(nodes=1, run_mean_s=1e6, estimate_s=30.0)
     reserve(cluster, ("n1",), 40, 100)
     early = cluster.submit("n1")
@@ -320,36 +320,36 @@ def test_a_job_without_a_limit_counts_with_the_estimate_and_runs_on_if_it_takes_
     late = cluster.submit("n1")
     cluster.run(1)
     assert running(cluster, early, late) == 1
-    said = cluster.agent("n1").explain(late).summary
-    assert "1 node reserved: n1, as maint from " in said
-    assert "without a time limit it is taken to run for " in said
-    assert "room on" not in said
+    reported = cluster.agent("n1").explain(late).summary
+    assert "1 node reserved: n1, as maint from " in reported
+    assert "without a time limit it is taken to run for " in reported
+    assert "room on" not in reported
     cluster.run(50)
-    assert on(cluster, early) == [("n1", State.RUNNING)]
+    assert placements(cluster, early) == [("n1", State.RUNNING)]
     assert running(cluster, late) == 0
     cluster.run(100)
     assert running(cluster, early, late) == 2
 
 
-def test_a_job_whose_limit_reaches_into_a_reservation_waits_for_that_and_is_told_a_limit_that_fits() -> None:
+def test_job_overlapping_reservation_waits_and_gets_suggested_time_limit() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1", "n2"), 3 * HOUR_S, HOUR_S)
     long = msgspec.structs.replace(SPEC, time_limit_s=6 * HOUR_S)
-    waits = cluster.submit("n1", long)
+    pending_job = cluster.submit("n1", long)
     too_large = cluster.submit("n1", msgspec.structs.replace(long, request=SPEC.request * 1000))
     cluster.run(1)
     assert {each.id: (each.waits_for, each.why) for each in cluster.agent("n1").jobs()} == {
-        waits: ("reservation", "its nodes are reserved as maint"),
+        pending_job: ("reservation", "its nodes are reserved as maint"),
         too_large: ("resources", ""),
     }
-    said = cluster.agent("n1").explain(waits).summary
-    assert "its time limit reaches into that, and a limit of 2h58m would end before it" in said
+    reported = cluster.agent("n1").explain(pending_job).summary
+    assert "its time limit reaches into that, and a limit of 2h58m would end before it" in reported
     fits = cluster.submit("n1", msgspec.structs.replace(SPEC, time_limit_s=2 * HOUR_S + 58 * 60))
     cluster.run(1)
-    assert (running(cluster, fits), running(cluster, waits)) == (1, 0)
+    assert (running(cluster, fits), running(cluster, pending_job)) == (1, 0)
 
 
-def test_a_forecast_puts_a_job_that_reaches_into_a_reservation_behind_it() -> None:
+def test_forecast_starts_overlapping_job_after_the_reservation() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1", "n2"), 3 * HOUR_S, HOUR_S)
     long = msgspec.structs.replace(SPEC, time_limit_s=6 * HOUR_S)
@@ -359,7 +359,7 @@ def test_a_forecast_puts_a_job_that_reaches_into_a_reservation_behind_it() -> No
     assert starts == [pytest.approx(4 * HOUR_S, abs=10), None]
 
 
-def test_a_node_that_keeps_itself_for_others_too_early_is_named_and_others_are_asked() -> None:
+def test_node_that_enforces_reservation_early_is_reported_and_skipped() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1",), 30 * 86_400, HOUR_S)
     admission = cluster.agent("n1").parts.executor.admission
@@ -367,13 +367,13 @@ def test_a_node_that_keeps_itself_for_others_too_early_is_named_and_others_are_a
     admission._job_policy.refusal = lambda *_: "reserved as maint until 2027-01-31 10:00:00 UTC"
     jobs = [cluster.submit("n2", SERVICE) for _ in range(4)]
     cluster.run(10)
-    assert [on(cluster, job) for job in jobs] == [[("n2", State.RUNNING)]] * 4
-    waits = cluster.submit("n2", SERVICE)
+    assert [placements(cluster, job) for job in jobs] == [[("n2", State.RUNNING)]] * 4
+    pending_job = cluster.submit("n2", SERVICE)
     cluster.run(10)
-    assert "n1 could not run it: reserved as maint until 2027" in cluster.agent("n2").explain(waits).summary
+    assert "n1 could not run it: reserved as maint until 2027" in cluster.agent("n2").explain(pending_job).summary
 
 
-def test_a_reservation_names_nodes_that_are_there() -> None:
+def test_reservation_rejects_unknown_node() -> None:
     cluster = Cluster(nodes=2)
     host = cluster.world.hosts["n1"]
     value = Reservation(nodes=("n1", "n22"), start_unix_s=host.unix(), end_unix_s=host.unix() + 9, users=("root",))
@@ -383,7 +383,7 @@ def test_a_reservation_names_nodes_that_are_there() -> None:
     assert not cluster.agent("n1").settings()
 
 
-def test_an_exclusive_task_has_its_node_for_itself_and_is_not_starved_by_small_ones() -> None:
+def test_exclusive_task_runs_alone_and_is_not_starved() -> None:
     cluster = Cluster(nodes=2, run_mean_s=4.0)
     small = [cluster.submit("n1", msgspec.structs.replace(queued(40), time_limit_s=30.0)) for _ in range(2)]
     alone = cluster.submit("n2", msgspec.structs.replace(queued(2, exclusive=True), time_limit_s=30.0))
@@ -402,7 +402,7 @@ def test_an_exclusive_task_has_its_node_for_itself_and_is_not_starved_by_small_o
         cluster.agent("n1").validate_for("user", msgspec.structs.replace(SPEC, request=request), 0.0)
 
 
-def test_without_partitions_all_is_the_one_that_slurms_commands_show_and_others_are_to_be_left_out() -> None:
+def test_cluster_without_partitions_accepts_only_partition_all() -> None:
     cluster = Cluster()
     assert cluster.agent("n1").job(cluster.submit("n1", queued(partition="all"))).spec.queueing.partition == ""
     with pytest.raises(InvalidSpec, match="leave it out: this cluster has no partitions"):

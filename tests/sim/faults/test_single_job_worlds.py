@@ -17,37 +17,37 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
 from sim.faults.plan import FaultKinds, Plan, draw_plan
 from sim.faults.world import World, format_world, run_world
-from tests.scheduler.parts import shared_by
+from tests.scheduler.parts import make_shared
 
-TROUBLE = FaultKinds(
+FAULTS = FaultKinds(
     loss=True, delays=True, partitions=True, one_way_cuts=True, agent_crashes=True, host_crashes=True, singles=True,
     clock_skew=True, cancels=True, requeues=True,
 )  # fmt: skip
 
 
-def plan(seed: int, features: FaultKinds = TROUBLE) -> Plan:
+def plan(seed: int, features: FaultKinds = FAULTS) -> Plan:
     drawn = draw_plan(seed, nodes=4, homes=2, jobs=10, features=features)
     config = replace(drawn.config, lease_s=12.0, lost_grace_s=1.0)
-    return replace(drawn, config=config, run_mean_s=15.0, trouble_s=60.0)
+    return replace(drawn, config=config, run_mean_s=15.0, fault_phase_s=60.0)
 
 
 @pytest.mark.parametrize("batch", range(4))
-def test_no_two_attempts_of_a_single_job_run_at_once(batch: int) -> None:
+def test_no_two_attempts_of_single_job_run_at_once(batch: int) -> None:
     for seed in range(batch * 10, batch * 10 + 10):
         result = run_world(seed, plan=plan(seed))
         assert result.passed, format_world(result)
 
 
-def broken_promises(seeds: range) -> set[str]:
+def violated_guarantees(seeds: range) -> set[str]:
     return {each.promise for seed in seeds for each in run_world(seed, plan=plan(seed)).violations}
 
 
-def test_without_waiting_for_the_lease_two_would_run_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_attempts_overlap_without_waiting_for_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RestartPolicy, "may_still_run", lambda *_: False)
-    assert "a single job never runs twice" in broken_promises(range(12))
+    assert "a single job never runs twice" in violated_guarantees(range(12))
 
 
-def test_single_jobs_are_moved_from_nodes_that_stay_away() -> None:
+def test_single_jobs_move_from_nodes_that_stay_unreachable() -> None:
     """The worlds above are no worlds in which nothing is ever lost."""
     moved = 0
     for seed in range(10):
@@ -57,15 +57,15 @@ def test_single_jobs_are_moved_from_nodes_that_stay_away() -> None:
     assert moved > 10
 
 
-def test_a_lease_counts_from_the_question_not_from_the_answer() -> None:
+def test_lease_is_measured_from_request_not_response() -> None:
     spec = JobSpec("x", ("true",), Resources(1, 1 << 20), on_lost=OnLost.SINGLE)
     allocation = Allocation(AllocationId(1001, 0, 1), "n1", "ana", spec)
-    taken = LeaseHolder(shared_by(SchedulerConfig()))
-    taken.acquire(Effects(100.0), allocation)
+    holder = LeaseHolder(make_shared(SchedulerConfig()))
+    holder.acquire(Effects(100.0), allocation)
 
     def started(now: float, lease: LeaseGrant) -> list[object]:
         fx = Effects(now)
-        taken.on_lease_grant(fx, "n1", lease)
+        holder.on_lease_grant(fx, "n1", lease)
         return list(fx.outcome().actions)
 
     assert started(171.0, LeaseGrant((allocation.id,), 7, 100.0, 60.0)) == []

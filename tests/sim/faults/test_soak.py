@@ -13,7 +13,7 @@ def soak(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, SOAK, *arguments], capture_output=True, text=True, timeout=120, check=False)
 
 
-def test_a_soak_goes_on_where_it_stopped(tmp_path: Path) -> None:
+def test_soak_resumes_where_it_stopped(tmp_path: Path) -> None:
     file = tmp_path / "soak.jsonl"
     first = soak("--seeds", "2", "--file", str(file))
     assert first.returncode == 0, first.stderr
@@ -25,7 +25,7 @@ def test_a_soak_goes_on_where_it_stopped(tmp_path: Path) -> None:
     assert len(file.read_text().splitlines()) == 3
 
 
-def test_a_broken_seed_in_the_file_is_told_with_the_command_that_shrinks_it(tmp_path: Path) -> None:
+def test_failed_seed_in_file_is_reported_with_shrink_command(tmp_path: Path) -> None:
     file = tmp_path / "soak.jsonl"
     file.write_text(
         '{"run":{"seed":7,"gossip":false},"figures":{"broken":["everything ends: job 3"],"again":"fofoca sim world"}}\n'
@@ -35,7 +35,7 @@ def test_a_broken_seed_in_the_file_is_told_with_the_command_that_shrinks_it(tmp_
     assert "fofoca sim world --shrink\n  everything ends: job 3" in result.stdout
 
 
-def test_a_file_of_something_else_is_not_written_over(tmp_path: Path) -> None:
+def test_unrelated_file_is_not_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "notes.txt"
     file.write_text("my notes\n")
     result = soak("--seeds", "1", "--file", str(file))

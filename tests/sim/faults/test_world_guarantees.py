@@ -15,19 +15,19 @@ SEEDS_EACH = 10
 
 
 @pytest.mark.parametrize("batch", range(20))
-def test_no_world_breaks_a_promise(batch: int) -> None:
+def test_no_world_violates_guarantee(batch: int) -> None:
     for seed in range(batch * SEEDS_EACH, (batch + 1) * SEEDS_EACH):
         result = run_world(seed)
         assert result.passed, format_world(result)
 
 
-def test_a_world_with_many_nodes_and_homes_breaks_no_promise() -> None:
+def test_world_with_many_nodes_and_homes_violates_no_guarantee() -> None:
     result = run_world(5, nodes=20, homes=5)
     assert result.passed, format_world(result)
 
 
 @pytest.mark.parametrize("batch", range(4))
-def test_no_world_breaks_a_promise_when_real_gossip_tells_who_is_alive(batch: int) -> None:
+def test_no_world_violates_guarantee_with_real_gossip(batch: int) -> None:
     for seed in range(batch * 5, (batch + 1) * 5):
         result = run_world(seed, gossip=True)
         assert result.passed, format_world(result)
@@ -36,7 +36,7 @@ def test_no_world_breaks_a_promise_when_real_gossip_tells_who_is_alive(batch: in
 def test_settings_reach_every_node_by_real_gossip() -> None:
     drawn = draw_plan(1, 4, 4, 1)
     features = replace(drawn.features, licences=True)
-    world = World(replace(drawn, features=features, gossip=True, faults=(), wishes=()))
+    world = World(replace(drawn, features=features, gossip=True, faults=(), requests=()))
     world.begin()
     world.run_until(10.0)
     assert all("licence/tool" in dict(host.agent.settings()) for host in world.hosts.values() if host.agent)
@@ -44,23 +44,23 @@ def test_settings_reach_every_node_by_real_gossip() -> None:
 
 @pytest.mark.parametrize("gossip", [False, True])
 @pytest.mark.parametrize(("seed", "nodes"), [(5341, 3), (5083, 2)])
-def test_a_home_that_is_lost_for_good_gives_its_licences_back(seed: int, nodes: int, gossip: bool) -> None:
+def test_permanently_failed_home_releases_its_licences(seed: int, nodes: int, gossip: bool) -> None:
     result = run_world(seed, nodes, nodes, 25, gossip=gossip)
     assert result.passed, format_world(result)
 
 
-def test_what_a_host_that_is_cut_off_does_again_for_itself_is_no_result_of_its_namesake() -> None:
+def test_rerun_on_partitioned_host_is_not_attributed_to_host_with_same_name() -> None:
     result = run_world(7201197, 3, 3, 25)
     assert result.passed, format_world(result)
 
 
-def test_the_same_seed_gives_the_same_world_to_the_last_message() -> None:
+def test_same_seed_gives_identical_trace() -> None:
     first, second = run_world(3, traced=True), run_world(3, traced=True)
     assert first.trace == second.trace
     assert first.figures == second.figures
 
 
-def test_naming_what_would_be_drawn_gives_the_same_world() -> None:
+def test_passing_drawn_parameters_explicitly_gives_same_world() -> None:
     drawn = run_world(11)
     named = run_world(11, nodes=len(drawn.plan.nodes), homes=len(drawn.plan.homes))
     assert named.figures == drawn.figures
@@ -68,14 +68,14 @@ def test_naming_what_would_be_drawn_gives_the_same_world() -> None:
     assert drawn.command.endswith(" --seed 11")
 
 
-def test_worlds_are_full_of_trouble() -> None:
+def test_worlds_contain_many_faults() -> None:
     results = [run_world(seed) for seed in range(12)]
     assert sum(result.figures["containers"] for result in results) > 200
     assert sum(result.figures["lost"] for result in results) > 50
     assert len({name for result in results for name in result.plan.features.names()}) > 20
 
 
-def test_power_losses_take_commits_that_were_not_synced_and_no_promise_is_broken() -> None:
+def test_power_losses_drop_unsynced_commits_without_violating_guarantees() -> None:
     results = [run_world(seed, plan=_with_power_losses(seed)) for seed in range(12)]
     for result in results:
         assert result.passed, format_world(result)
@@ -86,15 +86,15 @@ def _with_power_losses(seed: int) -> Plan:
     return draw_plan(seed, nodes=4, jobs=20, features=FaultKinds(host_crashes=True, arrays=True, singles=True))
 
 
-def test_hosts_that_are_lost_one_after_the_other_take_no_job_along_where_etcd_has_the_records() -> None:
-    stood_in_for = 0
+def test_consecutive_host_failures_lose_no_job_with_etcd() -> None:
+    failovers = 0
     for seed in range(25):
-        result = run_world(seed, plan=_protected(seed), traced=True)
+        result = run_world(seed, plan=_ha_plan(seed), traced=True)
         assert result.passed, format_world(result)
-        stood_in_for += sum("stands in for it" in line for line in result.trace)
-    assert stood_in_for > 50
+        failovers += sum("stands in for it" in line for line in result.trace)
+    assert failovers > 50
 
 
-def _protected(seed: int) -> Plan:
+def _ha_plan(seed: int) -> Plan:
     features = FaultKinds(protected=True, agent_crashes=True, singles=True, arrays=True, loss=True)
     return draw_plan(seed, nodes=5, homes=5, jobs=20, features=features)

@@ -15,37 +15,37 @@ from sim.faults.plan import FaultKinds, draw_plan
 from sim.faults.shrink import format_shrunk, shrink
 from sim.faults.world import WorldResult, run_world
 
-TROUBLE = FaultKinds(agent_crashes=True, host_crashes=True, loss=True, arrays=True, cancels=True, requeues=True)
+FAULTS = FaultKinds(agent_crashes=True, host_crashes=True, loss=True, arrays=True, cancels=True, requeues=True)
 
 
-def nothing(*_: Any, **__: Any) -> None:
+def noop(*_: Any, **__: Any) -> None:
     """Do nothing: the sabotage of a function."""
 
 
-def first_broken(promise: str) -> WorldResult:
+def first_violating_world(guarantee: str) -> WorldResult:
     for seed in range(25):
-        plan = draw_plan(seed, nodes=3, homes=2, jobs=10, features=TROUBLE)
-        result = run_world(seed, plan=replace(plan, run_mean_s=8.0, calm_max_s=60.0))
-        if result.violations and result.violations[0].promise == promise:
+        plan = draw_plan(seed, nodes=3, homes=2, jobs=10, features=FAULTS)
+        result = run_world(seed, plan=replace(plan, run_mean_s=8.0, recovery_max_s=60.0))
+        if result.violations and result.violations[0].promise == guarantee:
             return result
-    raise AssertionError(f"no seed broke '{promise}'")
+    raise AssertionError(f"no seed broke '{guarantee}'")
 
 
-def test_a_node_that_does_not_look_whether_it_fits_shrinks_to_a_handful_of_steps(
+def test_skipped_capacity_check_shrinks_to_few_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(admission, "shortage", nothing)
-    broken = first_broken("a node is the authority")
+    monkeypatch.setattr(admission, "shortage", noop)
+    broken = first_violating_world("a node is the authority")
     shrunk = shrink(broken)
     assert shrunk.steps <= 6 < shrunk.steps_before, format_shrunk(shrunk)
-    assert any(each.promise == shrunk.promise for each in shrunk.result.violations)
+    assert any(each.promise == shrunk.guarantee for each in shrunk.result.violations)
 
 
-def test_a_job_that_is_not_written_shrinks_to_a_handful_of_steps_always_the_same(
+def test_unpersisted_job_shrinks_to_few_steps_deterministically(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
-    broken = first_broken("acknowledged is durable")
+    broken = first_violating_world("acknowledged is durable")
     shrunk = shrink(broken)
     text = format_shrunk(shrunk)
     assert shrunk.steps <= 5, text
@@ -55,22 +55,22 @@ def test_a_job_that_is_not_written_shrinks_to_a_handful_of_steps_always_the_same
     assert format_shrunk(shrink(broken)) == text
 
 
-def test_shrinking_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
-    assert shrink(first_broken("acknowledged is durable"), runs_max=3).runs == 3
+    assert shrink(first_violating_world("acknowledged is durable"), runs_max=3).runs == 3
 
 
-def test_a_world_that_keeps_its_promises_cannot_be_shrunk() -> None:
+def test_world_without_violations_cannot_be_shrunk() -> None:
     with pytest.raises(ValueError, match="seed 1 broke no promise"):
         shrink(run_world(1, nodes=2, jobs=2))
 
 
-def test_a_world_has_no_more_homes_than_nodes() -> None:
+def test_more_homes_than_nodes_is_rejected() -> None:
     result = CliRunner().invoke(world, ["--nodes", "3", "--homes", "9"])
     assert str(result.exception) == "--homes: 9 is not valid; at most the 3 nodes"
 
 
-def test_the_command_tells_the_few_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_prints_shrunk_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
     result = CliRunner().invoke(world, ["--nodes", "3", "--jobs", "5", "--seed", "0", "--shrink"])
     assert result.exit_code == 1

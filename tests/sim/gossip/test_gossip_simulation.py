@@ -3,21 +3,21 @@
 import pytest
 
 from cluster import Status
-from sim.gossip.converged import acquaint
+from sim.gossip.converged import converge
 from sim.gossip.run import format_report, run_gossip
 from sim.gossip.world import GossipWorld
 from sim.kernel import Kernel
 from sim.network import Link, Network
 
 
-def test_the_same_arguments_give_the_same_report_byte_for_byte() -> None:
+def test_same_arguments_give_identical_report() -> None:
     reports = [run_gossip(12, 5, duration_s=60.0, loss=0.1, starved=2, updates=5) for _ in range(2)]
     assert reports[0].as_dict() == reports[1].as_dict()
     assert format_report(reports[0]) == format_report(reports[1])
     assert run_gossip(12, 6, duration_s=60.0, loss=0.1, starved=2, updates=5).as_dict() != reports[0].as_dict()
 
 
-def test_updates_failures_and_rest_meet_the_targets_at_sixty_nodes() -> None:
+def test_updates_failure_detection_and_idle_traffic_meet_targets_at_sixty_nodes() -> None:
     report = run_gossip(60, 7, duration_s=100.0)
     assert report.update.missed == report.agent_down.missed == report.host_failed.missed == 0, format_report(report)
     assert report.update.each_p99_s <= 0.3
@@ -28,18 +28,18 @@ def test_updates_failures_and_rest_meet_the_targets_at_sixty_nodes() -> None:
     assert report.agreed
 
 
-def test_machines_that_are_acquainted_know_what_they_would_have_learnt_one_by_one() -> None:
+def test_preloaded_membership_matches_membership_learned_by_gossip() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel, Link()))
     nodes = [world.add(f"n{number}") for number in range(40)]
     for node in nodes:
         node.boot(())
         node.set_state("load", node.name.encode())
-    acquaint([node.machine for node in nodes])
+    converge([node.machine for node in nodes])
     late = world.add("late")
     late.boot([nodes[0].address])
     kernel.run_until(20.0)
-    assert world.agreed()
+    assert world.has_converged()
     for node in nodes:
         assert {(each.name, each.address, each.state) for each in node.machine.members()} == {
             (each.name, each.address, Status.ALIVE) for each in world.nodes.values()
@@ -54,7 +54,7 @@ def test_machines_that_are_acquainted_know_what_they_would_have_learnt_one_by_on
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3])
-def test_with_starved_nodes_and_loss_no_more_die_falsely_than_under_memberlists_rules(seed: int) -> None:
+def test_no_more_false_deaths_than_memberlist_with_starved_nodes_and_loss(seed: int) -> None:
     ours, theirs = (
         run_gossip(20, seed, rules=rules, duration_s=90.0, loss=0.2, starved=4, agents_killed=0, hosts_crashed=1)
         for rules in ("fofoca", "memberlist")
@@ -64,13 +64,13 @@ def test_with_starved_nodes_and_loss_no_more_die_falsely_than_under_memberlists_
     assert ours.host_failed.last_max_s <= theirs.host_failed.last_max_s
 
 
-def test_a_partition_heals_within_the_run() -> None:
+def test_partition_heals_within_run() -> None:
     report = run_gossip(12, 3, duration_s=140.0, partition_s=60.0, updates=3, agents_killed=1, hosts_crashed=0)
     assert 0 <= report.healed_s <= 30
     assert report.agreed
 
 
 @pytest.mark.parametrize("wrong", [{"nodes": 1}, {"nodes": 9, "rules": "serf"}, {"nodes": 9, "starved": 9}])
-def test_arguments_out_of_range_are_refused_by_name(wrong: dict[str, object]) -> None:
+def test_out_of_range_arguments_are_rejected_by_name(wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"nodes|rules|starved"):
         run_gossip(seed=1, **wrong)  # type: ignore[arg-type]

@@ -11,7 +11,7 @@ from sim.errors import BadTrace, BadValue
 from sim.planning.cluster import NodeType, parse_node_type, read_cluster
 from sim.planning.resample import resample_jobs, resample_visits
 from sim.planning.sizing import Fleet, size
-from sim.planning.sweep import cut_broken_line, grid, key, read_results, sweep, write_result
+from sim.planning.sweep import grid, key, read_results, sweep, truncate_partial_line, write_result
 from sim.planning.targets import parse_target
 from sim.planning.trials import BATCH_FIGURES, BatchInputs, NodeInputs
 from sim.replay.nodes import Demand
@@ -41,13 +41,13 @@ price = 0.5
 """
 
 
-def write(folder: Path, text: str) -> Path:
-    path = folder / "cluster.toml"
+def write(directory: Path, text: str) -> Path:
+    path = directory / "cluster.toml"
     path.write_text(text)
     return path
 
 
-def test_a_cluster_is_any_mix_of_types(tmp_path: Path) -> None:
+def test_cluster_can_mix_node_types(tmp_path: Path) -> None:
     cluster = read_cluster(write(tmp_path, CLUSTER))
     assert [spec.name for spec in cluster.specs] == ["big-1", "big-2", "small-1", "small-2", "small-3"]
     assert (cluster.specs[0].memory_mib, cluster.specs[2].cpu_milli) == (262_144, 1500)
@@ -66,19 +66,19 @@ def test_a_cluster_is_any_mix_of_types(tmp_path: Path) -> None:
         ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1G"\ncolour = 1\n', "colour"),
     ],
 )
-def test_a_wrong_cluster_names_what_is_wrong(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_cluster_error_names_problem(tmp_path: Path, text: str, why: str) -> None:
     with pytest.raises(BadTrace, match=why):
         read_cluster(write(tmp_path, text))
 
 
-def test_a_node_type_fits_on_one_line() -> None:
+def test_node_type_is_parsed_from_one_line() -> None:
     assert parse_node_type("big:cpu=64,memory=256G,price=3.2,gpus=2").price == 3.2
     for text in ("big", "big:cpu", "big:cpu=1,memory=2G,size=3", "big:cpu=0,memory=1G", ":cpu=1,memory=1G"):
         with pytest.raises(ValueError, match=r"\S"):
             parse_node_type(text)
 
 
-def test_targets_know_figures_units_and_relations() -> None:
+def test_targets_parse_figures_units_and_relations() -> None:
     target = parse_target("p95_wait < 10m", BATCH_FIGURES)
     assert (target.figure, target.bound, target.text) == ("p95_wait_s", 600, "p95_wait<10m")
     assert target.met({"p95_wait_s": 599.9})
@@ -90,7 +90,7 @@ def test_targets_know_figures_units_and_relations() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_resample_keeps_days_whole_and_is_the_same_for_the_same_seed(seed: int) -> None:
+def test_resample_keeps_days_intact_and_is_deterministic(seed: int) -> None:
     work = lublin(jobs=3000, processors=64, seed=7, load=0.7)
     drawn = resample_jobs(work, seed)
     assert list(drawn) == list(resample_jobs(work, seed))
@@ -103,7 +103,7 @@ def test_a_resample_keeps_days_whole_and_is_the_same_for_the_same_seed(seed: int
             assert (job.submit_s - offset) % DAY_S == pytest.approx((by_id[job.id] - offset) % DAY_S)
 
 
-def test_visits_of_a_resample_stay_as_long_as_they_did() -> None:
+def test_resampled_visits_keep_their_duration() -> None:
     visits = [Visit(float(at), at + 50.0, Demand(1000, 1)) for at in range(0, 1400, 10)]
     drawn = resample_visits(visits, 5)
     assert all(visit.leave_s - visit.arrive_s == pytest.approx(50) for visit in drawn)
@@ -113,23 +113,23 @@ def figures_of(bound: int) -> Sequence[Mapping[str, float]]:
     return [{"p95_wait_s": 0.0 if bound <= 0 else 1e9}]
 
 
-def test_sizing_finds_the_fewest_nodes_and_where_it_stops_is_the_edge() -> None:
-    asked: list[Fleet] = []
+def test_sizing_finds_minimum_and_checks_next_smaller_size() -> None:
+    evaluated: list[Fleet] = []
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
-        asked.append(fleet)
+        evaluated.append(fleet)
         return figures_of(137 - fleet[0])
 
     targets = [parse_target("p95_wait<1m", BATCH_FIGURES)]
     sizing = size(judge, [NodeType("n", 1, "1G")], targets, 0.9, start=10)
     assert sizing.best.counts == (137,)
-    assert (136,) in asked
+    assert (136,) in evaluated
     assert sizing.missed == []
-    assert len(asked) <= 19
-    assert len(set(asked)) == len(asked)
+    assert len(evaluated) <= 19
+    assert len(set(evaluated)) == len(evaluated)
 
 
-def test_a_larger_size_that_would_miss_the_target_is_told() -> None:
+def test_larger_size_that_misses_target_is_reported() -> None:
     """Ten nodes are enough, and eleven are not: backfilling promises no better."""
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
@@ -140,7 +140,7 @@ def test_a_larger_size_that_would_miss_the_target_is_told() -> None:
     assert [each.counts for each in sizing.missed] == [(11,)]
 
 
-def test_the_cheapest_mix_may_be_of_two_types() -> None:
+def test_cheapest_mix_can_have_two_node_types() -> None:
     """Eight big nodes' worth of room is needed, but anything big will do: small ones are dearer for the rest."""
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
@@ -153,12 +153,12 @@ def test_the_cheapest_mix_may_be_of_two_types() -> None:
     assert sizing.best.counts == (2, 34)
 
 
-def test_no_size_is_an_answer_of_its_own() -> None:
+def test_unreachable_target_raises_error() -> None:
     with pytest.raises(BadValue, match="no number of nodes"):
         size(lambda _: figures_of(1), [NodeType("n", 1, "1G")], [parse_target("p95_wait<1s", BATCH_FIGURES)], 1, 1)
 
 
-def test_more_processors_are_found_where_the_wait_must_be_short() -> None:
+def test_stricter_wait_target_needs_more_processors() -> None:
     inputs = BatchInputs(BatchTrace(lublin(jobs=400, processors=32, seed=3, load=0.9), 32, Findings("model"), {}))
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]] | None:
@@ -170,7 +170,7 @@ def test_more_processors_are_found_where_the_wait_must_be_short() -> None:
     assert inputs.largest <= fewest("p95_wait<4h") < fewest("p95_wait<1m")
 
 
-def test_overcommit_takes_more_on_the_same_nodes() -> None:
+def test_overcommit_admits_more_tasks_on_same_nodes() -> None:
     visits = [Visit(float(at), at + 1000.0, Demand(1000, 1024)) for at in range(100)]
     inputs = NodeInputs(visits)
     nodes = NodeType("n", 10, "10G", count=4).specs()
@@ -183,25 +183,25 @@ def work_on(run: dict[str, int]) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_a_sweep_runs_every_combination_once(processes: int) -> None:
+def test_sweep_runs_every_combination_once(processes: int) -> None:
     runs = grid({"a": [1, 2, 3], "b": [10, 20]})
     products = {key(run): figures["product"] for run, figures in sweep(runs, work_on, processes)}
     assert products == {key(run): run["a"] * run["b"] for run in runs}
 
 
-def test_a_sweep_goes_on_where_a_crash_cut_its_last_line(tmp_path: Path) -> None:
+def test_sweep_resumes_after_truncated_last_line(tmp_path: Path) -> None:
     path = tmp_path / "out.jsonl"
     with path.open("w") as out:
         write_result(out, {"a": 1}, {"x": 2})
         out.write('{"run": {"a"')
     assert read_results(path) == {key({"a": 1}): {"x": 2}}
-    cut_broken_line(path)
+    truncate_partial_line(path)
     with path.open("a") as out:
         write_result(out, {"a": 2}, {"x": 4})
     assert len(read_results(path)) == 2
 
 
-def test_a_file_of_somebody_elses_is_not_touched(tmp_path: Path) -> None:
+def test_file_that_is_not_sweep_output_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path, CLUSTER)
     with pytest.raises(BadTrace, match="no line of a sweep"):
         read_results(path)

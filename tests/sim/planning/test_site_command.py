@@ -23,7 +23,7 @@ PartitionName=gpu Nodes=gpu1 AllowAccounts=physics
 SACCT = "JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocCPUS"
 
 
-def dump(folder: Path) -> str:
+def dump(directory: Path) -> str:
     """Four jobs an hour that take a whole node for an hour each, and wait ten minutes; one of chemistry in `gpu`."""
     lines = [SACCT]
     for number in range(12):
@@ -31,19 +31,19 @@ def dump(folder: Path) -> str:
         start = submit + timedelta(minutes=10)
         owner = "ben|chemistry|gpu" if number == 5 else "ana|physics|gpu" if number % 4 == 0 else "ana|physics|batch"
         lines.append(f"{number + 1}|{owner}|{submit:%Y-%m-%dT%H:%M:%S}|{start:%Y-%m-%dT%H:%M:%S}|3600|60|4")
-    path = folder / "dump"
+    path = directory / "dump"
     path.write_text("\n".join(lines) + "\n")
     return str(path)
 
 
-def test_waits_stand_beside_those_of_the_dump_and_of_a_larger_site(tmp_path: Path) -> None:
-    conf, made = tmp_path / "slurm.conf", tmp_path / "made"
+def test_simulated_waits_are_compared_with_dump_and_larger_site(tmp_path: Path) -> None:
+    conf, output_dir = tmp_path / "slurm.conf", tmp_path / "made"
     conf.write_text(CONF)
-    words = [str(conf), "--sacct", dump(tmp_path), "-o", str(made), "--report", str(tmp_path / "weeks.html")]
+    words = [str(conf), "--sacct", dump(tmp_path), "-o", str(output_dir), "--report", str(tmp_path / "weeks.html")]
     done = CliRunner().invoke(site, [*words, "--json"])
     assert done.exit_code == 0, done.exception
-    told = json.loads(done.stdout)
-    waits = told["waits"]
+    report = json.loads(done.stdout)
+    waits = report["waits"]
     assert list(waits) == ["in fact", "as it is", "1 more n1", "1 more gpu1", "a third down", "conservative"]
     assert waits["in fact"]["partition gpu"] == {"jobs": 4, "mean_s": 600, "p95_s": 600}
     batch = {name: groups["partition batch"]["mean_s"] for name, groups in waits.items()}
@@ -51,16 +51,16 @@ def test_waits_stand_beside_those_of_the_dump_and_of_a_larger_site(tmp_path: Pat
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
     assert "left out: 1 jobs (refused by the settings" in done.stderr
     assert "not taken over: node gpu1: weight=5 (the order of nodes)" in done.stderr
-    assert told["answers"]["What if there were one node more like n1?"].startswith("Jobs would wait ")
+    assert report["answers"]["What if there were one node more like n1?"].startswith("Jobs would wait ")
     again = CliRunner().invoke(
         run,
-        [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(made / "cluster.toml"), "--settings",
-         str(made / "settings.json")],
+        [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(output_dir / "cluster.toml"), "--settings",
+         str(output_dir / "settings.json")],
     )  # fmt: skip
     assert json.loads(again.stdout)["mean_wait_s"] == waits["as it is"]["all"]["mean_s"]
 
 
-def test_the_page_begins_with_questions_and_answers_and_ends_with_what_was_assumed(tmp_path: Path) -> None:
+def test_report_starts_with_questions_and_ends_with_assumptions(tmp_path: Path) -> None:
     conf, page = tmp_path / "slurm.conf", tmp_path / "weeks.html"
     conf.write_text(CONF)
     done = CliRunner().invoke(site, [str(conf), "--sacct", dump(tmp_path), "-o", str(tmp_path), "--report", str(page)])
@@ -87,17 +87,17 @@ def test_the_page_begins_with_questions_and_answers_and_ends_with_what_was_assum
         ("NodeName=n[3-20] CPUs=4\n", "21 a user", "What if no user had more than 21 processors at once?"),
     ],
 )  # fmt: skip
-def test_what_is_asked_depends_on_the_site(tmp_path: Path, more: str, name: str, question: str) -> None:
+def test_what_if_questions_depend_on_site(tmp_path: Path, more: str, name: str, question: str) -> None:
     conf = tmp_path / "slurm.conf"
     conf.write_text(CONF + more)
     done = CliRunner().invoke(site, [str(conf), "--sacct", dump(tmp_path), "-o", str(tmp_path), "--json"])
     assert done.exit_code == 0, done.exception
-    told = json.loads(done.stdout)
-    assert name in told["waits"]
-    assert any(question in each for each in told["answers"])
+    report = json.loads(done.stdout)
+    assert name in report["waits"]
+    assert any(question in each for each in report["answers"])
 
 
-def test_without_a_dump_the_files_are_written_and_a_report_is_refused(tmp_path: Path) -> None:
+def test_without_dump_files_are_written_and_report_is_refused(tmp_path: Path) -> None:
     conf = tmp_path / "slurm.conf"
     conf.write_text(CONF)
     assert CliRunner().invoke(site, [str(conf), "-o", str(tmp_path)]).exit_code == 0
@@ -106,7 +106,7 @@ def test_without_a_dump_the_files_are_written_and_a_report_is_refused(tmp_path: 
     assert "--report: goes with --sacct only" in str(refused.exception)
 
 
-def test_a_partition_of_thousands_of_nodes_in_an_included_file_is_taken_over(tmp_path: Path) -> None:
+def test_large_partition_in_included_file_is_imported(tmp_path: Path) -> None:
     (tmp_path / "slurm.conf").write_text("Include /etc/slurm/nodes.conf\nPartitionName=batch Nodes=node[0001-3000]\n")
     (tmp_path / "nodes.conf").write_text("NodeName=node[0001-3000] CPUs=4\n")
     done = CliRunner().invoke(site, [str(tmp_path / "slurm.conf"), "-o", str(tmp_path)])
@@ -114,7 +114,7 @@ def test_a_partition_of_thousands_of_nodes_in_an_included_file_is_taken_over(tmp
     assert "12000 processors on 3000 nodes" in done.stderr
 
 
-def test_a_job_that_slurm_ended_at_its_partitions_longest_time_takes_part(tmp_path: Path) -> None:
+def test_job_that_timed_out_at_partition_limit_is_included(tmp_path: Path) -> None:
     (tmp_path / "slurm.conf").write_text("NodeName=n1 CPUs=4\nPartitionName=batch Nodes=ALL MaxTime=60\n")
     jobs = ((1, 3629, 60), (2, 60, 120))
     rows = (f"{job}|ana|physics|batch|0|0|{run_s}|{limit_min}|4" for job, run_s, limit_min in jobs)
@@ -125,7 +125,7 @@ def test_a_job_that_slurm_ended_at_its_partitions_longest_time_takes_part(tmp_pa
     assert "left out: 1 jobs (refused by the settings: time_limit_s: 7200" in done.stderr
 
 
-def test_the_page_of_any_replay_has_waits_by_partition_and_user_and_real_dates(tmp_path: Path) -> None:
+def test_replay_report_has_waits_by_partition_and_user_and_real_dates(tmp_path: Path) -> None:
     page = tmp_path / "run.html"
     assert CliRunner().invoke(run, [dump(tmp_path), "--processors", "8", "--report", str(page)]).exit_code == 0
     data = json.loads(page.read_text().split('id="data">')[1].split("</script>")[0])
@@ -135,15 +135,15 @@ def test_the_page_of_any_replay_has_waits_by_partition_and_user_and_real_dates(t
     assert datetime.fromtimestamp(data["begin"], UTC) == datetime(2026, 11, 2, 8, tzinfo=UTC)
 
 
-def test_means_over_days_on_which_no_job_came_are_told(tmp_path: Path) -> None:
+def test_means_over_days_without_arrivals_are_flagged(tmp_path: Path) -> None:
     (tmp_path / "dump").write_text(f"{SACCT}\n1|ana|a|p|0|0|432000|7200|1\n2|ana|a|p|3600|3600|60|60|1\n")
     done = CliRunner().invoke(run, [str(tmp_path / "dump"), "--processors", "8", "--json"])
-    (told,) = json.loads(done.stdout)["assumed"]
-    assert "means over 5.0 days, until the last job ends; jobs came for 60 min" in told
-    assert told in done.stderr
+    (assumption,) = json.loads(done.stdout)["assumed"]
+    assert "means over 5.0 days, until the last job ends; jobs came for 60 min" in assumption
+    assert assumption in done.stderr
 
 
-def test_associations_are_read_as_spreadsheets_save_them(tmp_path: Path) -> None:
+def test_associations_are_read_after_spreadsheet_export(tmp_path: Path) -> None:
     (tmp_path / "slurm.conf").write_text(CONF)
     (tmp_path / "assoc").write_text("Our accounts\r\naccount; user; share\r\nphysics; ; 3.0\r\n", encoding="utf-16")
     words = [str(tmp_path / "slurm.conf"), "--assoc", str(tmp_path / "assoc"), "-o", str(tmp_path)]

@@ -28,7 +28,7 @@ NODES = [node("n1", rack=RACK), node("n2", rack=RACK), node("n3", 4000), node("n
 
 @pytest.fixture
 def api() -> Iterator[str]:
-    class Answer(BaseHTTPRequestHandler):
+    class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             body = json.dumps(NODES if self.path == "/v1/nodes" else {}).encode()
             self.send_response(200)
@@ -40,7 +40,7 @@ def api() -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             pass
 
-    server = HTTPServer(("127.0.0.1", 0), Answer)
+    server = HTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     yield f"http://127.0.0.1:{server.server_port}"
@@ -49,7 +49,7 @@ def api() -> Iterator[str]:
     server.server_close()
 
 
-def test_nodes_that_are_alike_are_one_entry_and_are_read_again_as_they_were(tmp_path: Path, api: str) -> None:
+def test_identical_nodes_become_one_entry_and_round_trip(tmp_path: Path, api: str) -> None:
     file = tmp_path / "live.toml"
     result = CliRunner().invoke(snapshot, ["-o", str(file), "--node-api", api])
     assert result.exit_code == 0, result.output
@@ -60,6 +60,6 @@ def test_nodes_that_are_alike_are_one_entry_and_are_read_again_as_they_were(tmp_
     assert (second.name, second.count, second.cpu_milli) == ("n3", 1, 4000)
 
 
-def test_a_cluster_without_living_nodes_is_refused() -> None:
+def test_cluster_without_live_nodes_is_rejected() -> None:
     with pytest.raises(BadValue, match="nodes"):
         format_snapshot([node("n1", state="failed")])

@@ -23,8 +23,8 @@ from scheduler.model.task import AllocationId
 from sim.agents.machines import Host, Links, Machines
 from sim.errors import BadTrace, BadValue, SimulationError
 from sim.planning.cluster import parse_node_type, read_cluster, to_cluster
-from sim.planning.live_snapshot import Live, decode_page, encode_live, joined, read_live, write_live
-from sim.planning.what_if import Addition, Changes, Wait, assumed, what_if
+from sim.planning.live_snapshot import Live, decode_page, encode_live, merge_pages, read_live, write_live
+from sim.planning.what_if import Addition, Changes, Wait, list_assumptions, what_if
 
 GIB = 1 << 30
 NODE = Resources(4000, 8 * GIB)
@@ -49,8 +49,8 @@ class Cluster(Machines):
         return spec.time_limit_s / 2 if spec.time_limit_s and spec.kind is JobKind.BATCH else inf
 
     def submit(self, name: str, *, home: str = "n1", cores: int = 1, **spec: object) -> None:
-        asked = JobSpec(name=name, argv=("run", "secret"), request=Resources(cores * 1000, cores * GIB), **spec)  # type: ignore[arg-type]
-        self.post(self.hosts[home], SubmitJob("ann", asked, self.unix_s))
+        job_spec = JobSpec(name=name, argv=("run", "secret"), request=Resources(cores * 1000, cores * GIB), **spec)  # type: ignore[arg-type]
+        self.post(self.hosts[home], SubmitJob("ann", job_spec, self.unix_s))
         self.kernel.run_until(self.kernel.now + 5.0)
 
     def snapshot(self, count: int = 1000) -> Live:
@@ -63,7 +63,7 @@ class Cluster(Machines):
                 if copied[-1].next is None:
                     break
                 after = copied[-1].next
-            pages[name] = joined(copied)
+            pages[name] = merge_pages(copied)
         return Live(taken_unix_s=self.unix_s, states=dict.fromkeys(pages, "alive"), nodes=tuple(pages.values()))
 
 
@@ -84,14 +84,14 @@ def full() -> Cluster:
     return cluster
 
 
-def test_both_futures_are_of_one_span_and_what_starts_later_is_not_said_never_to(full: Cluster) -> None:
+def test_both_forecasts_cover_same_period_and_horizon_is_respected(full: Cluster) -> None:
     """With two more nodes nothing waits after a moment; the means are still taken over the same time as without."""
     live = full.snapshot()
     new = JobSpec(name="new", argv=("x",), request=Resources(1000, GIB))
     more = Changes(add=(Addition(2, parse_node_type("big:cpu=8,memory=16G")),), jobs=(new,))
     comparison = what_if(live, more)
     assert comparison.now.until_s == comparison.then.until_s > 900
-    assert [each.partition(":")[0] for each in assumed(live, more)] == [
+    assert [each.partition(":")[0] for each in list_assumptions(live, more)] == [
         "batch tasks run as long as their time limits say; 1 of 6 jobs have none and run as long as nodes plan them",
         "the new jobs are those of 'what-if', a newcomer",
     ]
@@ -100,7 +100,7 @@ def test_both_futures_are_of_one_span_and_what_starts_later_is_not_said_never_to
     assert by_name(soon.waits)["first"].first_s is None
 
 
-def test_waiting_jobs_start_in_the_order_of_the_line_when_limits_are_over(full: Cluster) -> None:
+def test_pending_jobs_start_in_queue_order_as_time_limits_expire(full: Cluster) -> None:
     now = what_if(full.snapshot(), Changes()).now
     waits = by_name(now.waits)
     assert list(waits) == ["first", "second", "third"]
@@ -109,7 +109,7 @@ def test_waiting_jobs_start_in_the_order_of_the_line_when_limits_are_over(full: 
     assert not now.moved
 
 
-def test_more_nodes_let_what_waits_start_now(full: Cluster) -> None:
+def test_added_nodes_start_pending_jobs_immediately(full: Cluster) -> None:
     both = what_if(full.snapshot(), Changes(add=[Addition(2, parse_node_type("big:cpu=4,memory=8G"))]))
     then = by_name(both.then.waits)
     assert (then["first"].first_s or inf) < 60
@@ -118,7 +118,7 @@ def test_more_nodes_let_what_waits_start_now(full: Cluster) -> None:
     assert (by_name(both.now.waits)["first"].first_s or 0) > 900
 
 
-def test_a_removed_nodes_tasks_go_elsewhere_and_those_without_room_are_named(full: Cluster) -> None:
+def test_removed_nodes_tasks_move_and_unplaced_ones_are_listed(full: Cluster) -> None:
     live = full.snapshot()
     then = what_if(live, Changes(remove=["n2"]), horizon_s=600).then
     gone = {each.name: each for each in then.moved}
@@ -129,7 +129,7 @@ def test_a_removed_nodes_tasks_go_elsewhere_and_those_without_room_are_named(ful
     assert [load.node for load in then.loads] == ["n1"]
 
 
-def test_a_task_that_is_not_to_be_requeued_is_lost_with_its_node() -> None:
+def test_task_without_requeue_is_lost_with_its_node() -> None:
     cluster = Cluster(2)
     cluster.submit("fragile", cores=4, time_limit_s=1000.0, on_lost=OnLost.FAIL)
     live = cluster.snapshot()
@@ -138,19 +138,19 @@ def test_a_task_that_is_not_to_be_requeued_is_lost_with_its_node() -> None:
     assert (moved.was, moved.now, moved.lost) == (node, "", True)
 
 
-def test_draining_moves_services_and_lets_batch_tasks_end(full: Cluster) -> None:
+def test_drain_moves_services_and_lets_batch_tasks_finish(full: Cluster) -> None:
     added = [Addition(1, parse_node_type("big:cpu=16,memory=32G"))]
     then = what_if(full.snapshot(), Changes(drain={"n1": None}, add=added)).then
     assert [(each.name[:3], each.was, each.now) for each in then.moved] == [("web", "n1", "big-new-1")]
 
 
-def test_a_ratio_lets_more_be_promised(full: Cluster) -> None:
+def test_overcommit_ratio_admits_more_jobs(full: Cluster) -> None:
     then = by_name(what_if(full.snapshot(), Changes(cpu_ratio=2.0)).then.waits)
     assert (then["first"].first_s or inf) < 60
     assert (then["second"].first_s or inf) < 60
 
 
-def test_new_jobs_are_told_when_they_would_start_and_what_can_never_be_taken(full: Cluster) -> None:
+def test_new_jobs_get_start_times_and_invalid_ones_are_refused(full: Cluster) -> None:
     jobs = [
         JobSpec("small", ("run",), Resources(500, GIB)),
         JobSpec("gang", ("run",), Resources(1000, GIB), gang=Gang(nodes=2), time_limit_s=60.0),
@@ -164,7 +164,7 @@ def test_new_jobs_are_told_when_they_would_start_and_what_can_never_be_taken(ful
     assert refusal.startswith("bad: ")
 
 
-def test_arrays_are_copied_with_what_has_ended_of_them() -> None:
+def test_snapshot_includes_finished_array_tasks() -> None:
     cluster = Cluster(1)
     cluster.submit("array", cores=2, time_limit_s=100.0, array=ArrayRange(0, 9))
     cluster.kernel.run_until(cluster.kernel.now + 70.0)
@@ -175,7 +175,7 @@ def test_arrays_are_copied_with_what_has_ended_of_them() -> None:
     assert (wait.waiting, wait.started) == (6, 6)
 
 
-def test_a_cordoned_node_stays_cordoned() -> None:
+def test_cordoned_node_stays_cordoned() -> None:
     cluster = Cluster(2)
     cluster.post(cluster.hosts["n2"], SetAccepting(False))
     cluster.kernel.run_until(cluster.kernel.now + 5.0)
@@ -184,7 +184,7 @@ def test_a_cordoned_node_stays_cordoned() -> None:
     assert {name for wait in then.new_jobs for name in wait.nodes} == {"n1"}
 
 
-def test_a_copy_is_the_same_page_by_page_and_after_writing(full: Cluster, tmp_path: Path) -> None:
+def test_snapshot_is_identical_when_paginated_and_after_round_trip(full: Cluster, tmp_path: Path) -> None:
     whole, paged = full.snapshot(), full.snapshot(count=1)
     assert encode_live(whole) == encode_live(paged)
     write_live(tmp_path / "live.json", whole)
@@ -195,12 +195,12 @@ def test_a_copy_is_the_same_page_by_page_and_after_writing(full: Cluster, tmp_pa
     assert whole.counts["pending_tasks"] == 3
 
 
-def test_the_same_copy_gives_the_same_future(full: Cluster) -> None:
+def test_same_snapshot_gives_same_forecast(full: Cluster) -> None:
     live = full.snapshot()
     assert what_if(live, Changes(cpu_ratio=1.5)) == what_if(live, Changes(cpu_ratio=1.5))
 
 
-WRONG: list[tuple[Changes, str]] = [
+INVALID_CHANGES: list[tuple[Changes, str]] = [
     (Changes(drain={"n9": None}), "drain: n9 is not valid; one of n1"),
     (Changes(remove=["x"]), "remove: x is not valid"),
     (Changes(drain={"n1": None}, remove=["n1"]), "drain: n1"),
@@ -213,14 +213,14 @@ WRONG: list[tuple[Changes, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("changes", "message"), WRONG)
-def test_what_makes_no_sense_is_refused_by_name(changes: Changes, message: str) -> None:
+@pytest.mark.parametrize(("changes", "message"), INVALID_CHANGES)
+def test_invalid_changes_are_rejected_by_name(changes: Changes, message: str) -> None:
     live = Cluster(1).snapshot()
     with pytest.raises(BadValue, match=message):
         what_if(live, changes)
 
 
-def test_an_empty_cluster_and_other_files_are_refused(tmp_path: Path) -> None:
+def test_empty_cluster_and_unrelated_file_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="no node"):
         what_if(Live(taken_unix_s=0.0, states={}), Changes())
     file = tmp_path / "x.json"
@@ -233,22 +233,22 @@ def command(*words: object) -> Result:
     return CliRunner().invoke(command_of_sim, ["what-if", *map(str, words)])
 
 
-def test_the_command_tells_both_futures_as_json_and_as_tables(full: Cluster, tmp_path: Path) -> None:
+def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_path: Path) -> None:
     copy, jobs = tmp_path / "live.json", tmp_path / "jobs.json"
     write_live(copy, full.snapshot())
     jobs.write_text('[{"argv": ["x"], "name": "extra", "cpu_milli": 1000, "time_limit_s": 60}]')
     words = ("--snapshot", copy, "--remove", "n2", "--add", "2xn1", "--job", jobs, "--ratio", "memory=2")
-    told = json.loads(command(*words, "--json").stdout)
-    assert {each["name"] for each in told["then"]["jobs"]} == {"first", "second", "third"}
-    assert [each["name"] for each in told["then"]["new_jobs"]] == ["extra"]
-    assert {each["now"] for each in told["then"]["moved"]} <= {"n1", "n1-new-1", "n1-new-2"}
-    assert {each["node"] for each in told["then"]["nodes"]} == {"n1", "n1-new-1", "n1-new-2"}
+    report = json.loads(command(*words, "--json").stdout)
+    assert {each["name"] for each in report["then"]["jobs"]} == {"first", "second", "third"}
+    assert [each["name"] for each in report["then"]["new_jobs"]] == ["extra"]
+    assert {each["now"] for each in report["then"]["moved"]} <= {"n1", "n1-new-1", "n1-new-2"}
+    assert {each["node"] for each in report["then"]["nodes"]} == {"n1", "n1-new-1", "n1-new-2"}
     text = command(*words).output
     for word in ("running tasks have to go", "Waiting jobs start", "The new jobs would start", "MEMORY MEAN"):
         assert word in text
 
 
-BAD_WORDS = [
+INVALID_OPTIONS = [
     (("--drain", "n9"), "drain: n9 is not valid; one of n1, n2"),
     (("--drain", "n1:soon"), "--drain: 'soon' is not valid; expected a time"),
     (("--add", "4xbig"), "--add: no type big; one of n1, n2, or say what it is: --node-type big:cpu="),
@@ -262,17 +262,15 @@ BAD_WORDS = [
 ]
 
 
-@pytest.mark.parametrize(("words", "message"), BAD_WORDS)
-def test_the_command_refuses_what_makes_no_sense(
-    full: Cluster, tmp_path: Path, words: tuple[str, ...], message: str
-) -> None:
+@pytest.mark.parametrize(("words", "message"), INVALID_OPTIONS)
+def test_command_rejects_invalid_options(full: Cluster, tmp_path: Path, words: tuple[str, ...], message: str) -> None:
     write_live(tmp_path / "live.json", full.snapshot())
     refused = command("--snapshot", tmp_path / "live.json", *words)
     assert isinstance(refused.exception, CommandError | NodeError | SimulationError)
     assert message in str(refused.exception)
 
 
-def test_a_job_that_no_node_could_take_is_named_with_its_field(full: Cluster, tmp_path: Path) -> None:
+def test_invalid_job_is_reported_with_its_field(full: Cluster, tmp_path: Path) -> None:
     write_live(tmp_path / "live.json", full.snapshot())
     (tmp_path / "job.json").write_text('{"argv": ["x"], "cpus": 3}')
     refused = command("--snapshot", tmp_path / "live.json", "--job", tmp_path / "job.json")

@@ -19,7 +19,7 @@ from sim.replay.usage import Series, Step
 from sim.replay.workload import Job, Workload, lublin
 from sim.results.heat_maps import busy_nodes, busy_processors
 from sim.results.measures import outcomes
-from sim.results.report import batch_report, lay_out, overcommit_report, placement_report
+from sim.results.report import assign_processors, batch_report, overcommit_report, placement_report
 
 
 def data_of(page: str) -> dict[str, object]:
@@ -28,14 +28,14 @@ def data_of(page: str) -> dict[str, object]:
     return json.loads(match[1])
 
 
-def test_the_page_loads_nothing_from_elsewhere() -> None:
+def test_page_loads_no_external_resources() -> None:
     page = batch_report([replay_jobs(lublin(100, 16, 1), 16, "easy")], "a trace")
     without_namespace = page.replace("http://www.w3.org/2000/svg", "")
     assert "://" not in without_namespace
     assert not re.search(r"\b(src|href|@import|fetch|XMLHttpRequest)\b\s*[=(]", without_namespace)
 
 
-def test_the_page_shows_several_runs_side_by_side() -> None:
+def test_page_shows_several_runs_side_by_side() -> None:
     work = lublin(200, 16, 1)
     runs = [replay_jobs(work, 16, policy) for policy in ("easy", "sjbf")]
     data = data_of(batch_report(runs, "a trace"))
@@ -48,7 +48,7 @@ def test_the_page_shows_several_runs_side_by_side() -> None:
     assert all(len(part["series"]) == 2 for part in data["parts"] if part["kind"] == "plot")
 
 
-def test_a_name_cannot_break_out_of_the_data() -> None:
+def test_title_cannot_break_out_of_embedded_data() -> None:
     class Scripts(HTMLParser):
         count = 0
 
@@ -63,25 +63,25 @@ def test_a_name_cannot_break_out_of_the_data() -> None:
     assert data_of(page)["title"] == title
 
 
-def test_the_page_of_a_long_trace_stays_small() -> None:
+def test_page_of_long_trace_stays_small() -> None:
     work = lublin(20_000, 64, 1)
     assert len(batch_report([replay_jobs(work, 64, "easy")], "long")) < 400_000
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_jobs_in_the_chart_never_share_a_processor(seed: int) -> None:
+def test_jobs_in_chart_never_share_processor(seed: int) -> None:
     schedule = replay_jobs(lublin(150, 32, seed), 32, "easy")
     jobs = sorted(outcomes(schedule), key=lambda job: job.start_s)
-    laid = list(lay_out(jobs, 32))
-    for place, (job, pieces) in enumerate(laid):
+    laid = list(assign_processors(jobs, 32))
+    for index, (job, pieces) in enumerate(laid):
         assert sum(high - low for low, high in pieces) == job.need, f"seed {seed}"
-        for other, others in laid[:place]:
+        for other, others in laid[:index]:
             if other.end_s > job.start_s:
                 assert all(high <= a or low >= b for low, high in pieces for a, b in others), f"seed {seed}"
 
 
 @pytest.mark.parametrize(("seed", "processors"), [(1, 32), (2, 200)])
-def test_the_heat_map_of_processors_has_all_that_ran_and_no_more(seed: int, processors: int) -> None:
+def test_processor_heat_map_sums_to_total_work(seed: int, processors: int) -> None:
     schedule = replay_jobs(lublin(300, processors, seed, load=0.9), processors, "easy")
     jobs = list(outcomes(schedule))
     busy = busy_processors(jobs, processors)
@@ -94,12 +94,12 @@ def test_the_heat_map_of_processors_has_all_that_ran_and_no_more(seed: int, proc
     assert sum(busy.shares[0]) > sum(busy.shares[-1]), f"seed {seed}: the lowest are taken first"
 
 
-def test_a_replay_through_agents_shows_which_nodes_ran_the_jobs() -> None:
+def test_agent_replay_shows_which_nodes_ran_jobs() -> None:
     work = Workload("four")
     for number in range(4):
         work.append(Job(number + 1, 10 * number, 500, 600, 2, 1))
-    setting = ManyHomesConfig(homes=2, home_first=1, outages=(Outage(3, 100.0, 400.0),))
-    run = replay_homes(work, 4, setting)
+    config = ManyHomesConfig(homes=2, home_first=1, outages=(Outage(3, 100.0, 400.0),))
+    run = replay_homes(work, 4, config)
     assert {each.node for each in run.ran} == {0, 1, 2, 3}
     for node in range(4):
         times = sorted((each.start_s, each.end_s) for each in run.ran if each.node == node)
@@ -112,7 +112,7 @@ def test_a_replay_through_agents_shows_which_nodes_ran_the_jobs() -> None:
     assert [part["noun"] for part in parts if part["kind"] == "grid"] == ["node"]
 
 
-def test_tasks_that_come_and_go_show_how_full_each_node_was_on_the_mean() -> None:
+def test_visit_replay_shows_mean_fill_of_each_node() -> None:
     nodes = [NodeSpec(name, 8000, 8192) for name in ("a", "b")]
     visits = [Visit(0, 50, Demand(8000, 1024)), Visit(0, 1000, Demand(4000, 1024)), Visit(100, 200, Demand(1, 1))]
     run = visit(nodes, visits, "first-fit", landed=True)
@@ -121,7 +121,7 @@ def test_tasks_that_come_and_go_show_how_full_each_node_was_on_the_mean() -> Non
     assert heat["cells"] == [["a: 50%", 0.5], ["b: 50%", 0.5]]
 
 
-def test_overcommit_shows_what_each_node_promised_and_used() -> None:
+def test_overcommit_report_shows_committed_and_used_per_node() -> None:
     nodes = [NodeSpec(name, 8000, 8192) for name in ("a", "b")]
     visits = [Visit(0, 50, Demand(8000, 8192)), Visit(0, 100, Demand(8000, 8192)), Visit(100, 101, Demand(1, 1))]
     run = overcommit(nodes, visits, "best-fit", usage=Series([[Step(0.0, 0.5, 0.25)]]))

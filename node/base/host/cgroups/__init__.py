@@ -11,25 +11,25 @@ Nobody here knows LXC's configuration, jobs or trio. Everything is synchronous a
 from node.base.host.cgroups.demand import Demand, read_demand
 from node.base.host.cgroups.devices import DEVICES
 from node.base.host.cgroups.files import CgroupError, remove_tree
-from node.base.host.cgroups.groups import PAYLOAD, PIVOT, SEEN_V1, SUPERVISORS, Cgroups
+from node.base.host.cgroups.groups import PAYLOAD, PIVOT, SUPERVISORS, VISIBLE_CONTROLLERS_V1, Cgroups
 from node.base.host.cgroups.layouts import Hierarchy, Layout, detect
-from node.base.host.cgroups.limits import DiskRate, HugePageLimit, Limits, MoreLimits
+from node.base.host.cgroups.limits import DiskRate, ExtraLimits, HugePageLimit, Limits
 
 __all__ = [
     "DEVICES",
     "PAYLOAD",
     "PIVOT",
-    "SEEN_V1",
     "SUPERVISORS",
+    "VISIBLE_CONTROLLERS_V1",
     "CgroupError",
     "Cgroups",
     "Demand",
     "DiskRate",
+    "ExtraLimits",
     "Hierarchy",
     "HugePageLimit",
     "Layout",
     "Limits",
-    "MoreLimits",
     "detect",
     "read_demand",
     "remove_tree",

@@ -20,44 +20,44 @@ MEMORY_V1, MEMSW_V1, MEMORY_V2 = "memory.limit_in_bytes", "memory.memsw.limit_in
 QUOTA_V1 = "cpu.cfs_quota_us"
 
 
-class File(msgspec.Struct, frozen=True):
+class ControlFile(msgspec.Struct, frozen=True):
     """A file of a controller; of several names the first that the kernel has."""
 
     controller: str
     names: tuple[str, ...]
     values: Callable[[Limits], Values]
-    free: str = "max"
+    unlimited: str = "max"
     """The value that removes a limit."""
     optional: Callable[[Limits], bool] = lambda _: False
     """Whether a kernel without the file is fine."""
     weight: bool = False
     """It counts among siblings only, and belongs one group up."""
-    each: bool = False
+    copy_to_children: bool = False
     """v1 holds every group only to its own value, so it is written to the groups below as well."""
-    inside: Callable[[str], str] | None = None
+    child_value: Callable[[str], str] | None = None
     """What the groups below say, since programs read their own group's file. It holds by the one above."""
-    frees: str = ""
+    lift_in_children: str = ""
     """v1 lets no group below pass this file's value, so there it is free (-1) while this one changes."""
-    granted: bool = False
+    is_summed: bool = False
     """It counts only as far as the groups above have it to give: each has the sum of those below."""
     listed: bool = False
     """A list of numbers that v1 keeps in every group below, each within the one above."""
-    may_be_idle: bool = False
+    may_be_ignored: bool = False
     """Some kernels have the file and ignore what is written."""
 
 
-class Knob(msgspec.Struct, frozen=True):
+class CgroupSetting(msgspec.Struct, frozen=True):
     """A limit, and its files."""
 
     name: str
-    v1: tuple[File, ...]
-    v2: tuple[File, ...]
+    v1: tuple[ControlFile, ...]
+    v2: tuple[ControlFile, ...]
 
 
 class Write(msgspec.Struct, frozen=True):
     """One value for one file: what `File` says, and the key of its line, if it has lines."""
 
-    file: File
+    file: ControlFile
     key: str
     value: str
     optional: bool
@@ -67,68 +67,68 @@ class Write(msgspec.Struct, frozen=True):
         return f"{self.key} {self.value}" if self.key else self.value or "\n"
 
     @property
-    def text_inside(self) -> str | None:
+    def child_text(self) -> str | None:
         """What is written to the groups below; None: nothing."""
-        if self.file.inside is not None:
-            return self.file.inside(self.value)
-        return self.text if self.file.each else None
+        if self.file.child_value is not None:
+            return self.file.child_value(self.value)
+        return self.text if self.file.copy_to_children else None
 
-    def holds(self, actual: str) -> bool:
+    def is_applied(self, actual: str) -> bool:
         """Whether what the file says now is what was written. Lines of freed keys may be gone."""
         if self.file.listed:
-            return not self.value or _members(actual) == _members(self.value)
+            return not self.value or _parse_list(actual) == _parse_list(self.value)
         if not self.key:
             return actual.strip().removeprefix("default ") == self.value
         lines = dict(line.split(" ", 1) for line in actual.splitlines() if " " in line)
-        default = self.value == self.file.free
+        default = self.value == self.file.unlimited
         return lines.get(self.key, self.value if default else "").split() == self.value.split()
 
 
-def writes(files: tuple[File, ...], old: Limits, new: Limits) -> Iterator[Write]:
+def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[Write]:
     """Yield what has to be written to these files for `new` where `old` is, in the kernel's order."""
     for file in files:
         before, after = file.values(old), file.values(new)
         for key in sorted(before.keys() | after.keys()):
             if before.get(key) != after.get(key):
-                yield Write(file, key, after.get(key, file.free), file.optional(new))
+                yield Write(file, key, after.get(key, file.unlimited), file.optional(new))
 
 
-def ordered(changes: list[Write], held_bytes: int) -> list[Write]:
+def order_memory_writes(changes: list[Write], memsw_bytes: int) -> list[Write]:
     """Write v1's limit on memory and swap before the one on memory if memory would exceed the present sum: the kernel
     refuses a limit on memory above the one on both."""
     names = [write.file.names[0] for write in changes]
-    if MEMORY_V1 in names and MEMSW_V1 in names and int(changes[names.index(MEMORY_V1)].value) > held_bytes:
+    if MEMORY_V1 in names and MEMSW_V1 in names and int(changes[names.index(MEMORY_V1)].value) > memsw_bytes:
         changes = list(changes)  # the caller's own is asked for again
         changes.insert(names.index(MEMORY_V1), changes.pop(names.index(MEMSW_V1)))
     return changes
 
 
-def _one(value: object) -> Values:
+def _single_value(value: object) -> Values:
     """A file's only value; nothing for None and 0."""
     return {"": str(value)} if value else {}
 
 
-def _pages(size_bytes: int) -> int:
+def _round_to_pages(size_bytes: int) -> int:
     page = os.sysconf("SC_PAGESIZE")
     return max(size_bytes // page, 1) * page if size_bytes else 0
 
 
-FIRST_MET_BYTES = 8 * os.sysconf("SC_PAGESIZE")
+PAYLOAD_MARGIN_BYTES = 8 * os.sysconf("SC_PAGESIZE")
 """v1 counts a kill for the group whose limit was met, and for none above it. The supervisor watches the payload, which
 outlives the container; so the payload has this much less than the container's own group below it, which programs read:
 as much as the kernel ever kills for at once (2^3 pages), and less than it errs by on every core."""
 
 
 def _memory_v1(limits: Limits) -> int:
-    return max(_pages(limits.memory_bytes) - FIRST_MET_BYTES, 0)
+    return max(_round_to_pages(limits.memory_bytes) - PAYLOAD_MARGIN_BYTES, 0)
 
 
 def _memory_and_swap(limits: Limits) -> int:
-    return _memory_v1(limits) + _pages(limits.swap_bytes) if limits.memory_bytes else 0
+    return _memory_v1(limits) + _round_to_pages(limits.swap_bytes) if limits.memory_bytes else 0
 
 
-def _with_first_met(value: str) -> str:
-    return str(int(value) + FIRST_MET_BYTES)
+def _add_margin(value: str) -> str:
+    return str(int(value) + PAYLOAD_MARGIN_BYTES)
 
 
 def _weight(limits: Limits) -> int:
@@ -156,10 +156,10 @@ def _bandwidth(limits: Limits) -> str:
 
 
 def _list(numbers: tuple[int, ...]) -> Values:
-    return _one(",".join(map(str, numbers)))
+    return _single_value(",".join(map(str, numbers)))
 
 
-def _members(text: str) -> set[int]:
+def _parse_list(text: str) -> set[int]:
     numbers: set[int] = set()
     for part in filter(None, text.strip().split(",")):
         first, _, last = part.partition("-")
@@ -167,124 +167,176 @@ def _members(text: str) -> set[int]:
     return numbers
 
 
-def _throttle(name: str, rate: Callable[[DiskRate], int]) -> File:
+def _throttle(name: str, rate: Callable[[DiskRate], int]) -> ControlFile:
     def values(limits: Limits) -> Values:
         return {each.device: str(rate(each)) for each in limits.disks if rate(each)}
 
-    return File("blkio", (f"blkio.throttle.{name}_device",), values, free="0", each=True)
+    return ControlFile("blkio", (f"blkio.throttle.{name}_device",), values, unlimited="0", copy_to_children=True)
 
 
 def _io_max(limits: Limits) -> Values:
-    def words(disk: DiskRate) -> str:
+    def format_rates(disk: DiskRate) -> str:
         rates = {"rbps": disk.read_bytes, "wbps": disk.write_bytes, "riops": disk.read_ops, "wiops": disk.write_ops}
         return " ".join(f"{key}={rate or 'max'}" for key, rate in rates.items())
 
-    return {each.device: words(each) for each in limits.disks}
+    return {each.device: format_rates(each) for each in limits.disks}
 
 
-def _huge(page: str, suffix: str, free: str) -> File:
+def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
     """What is reserved, from Linux 5.7 on: past that limit `mmap` fails, where a program that touches a page past the
     other one is killed (hugetlb.rst)."""
 
     def values(limits: Limits) -> Values:
-        asked = next((each.bytes for each in limits.huge_pages if each.page == page), None)
-        return {} if asked is None else {"": str(asked // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
+        requested = next((each.bytes for each in limits.huge_pages if each.page == page), None)
+        return {} if requested is None else {"": str(requested // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
 
-    return File("hugetlb", (f"hugetlb.{page}.rsvd.{suffix}", f"hugetlb.{page}.{suffix}"), values, free=free)
+    return ControlFile(
+        "hugetlb", (f"hugetlb.{page}.rsvd.{suffix}", f"hugetlb.{page}.{suffix}"), values, unlimited=unlimited
+    )
 
 
 _PAGE_BYTES = {"64KB": 1 << 16, "2MB": 1 << 21, "16MB": 1 << 24, "32MB": 1 << 25, "512MB": 1 << 29, "1GB": 1 << 30}
 """Sizes of huge pages on the machines that have them."""
-_NONE_FREE = "9223372036854771712"
+_UNLIMITED_V1 = "9223372036854771712"
 """v1's largest page-aligned number; what -1 becomes, so that it can be read back."""
 
-KNOBS = (
-    Knob(
+CGROUP_SETTINGS = (
+    CgroupSetting(
         "memory",
-        (File("memory", (MEMORY_V1,), lambda n: _one(_memory_v1(n)), _NONE_FREE, inside=_with_first_met),),
-        (File("memory", (MEMORY_V2,), lambda n: _one(_pages(n.memory_bytes)), inside=str),),
+        (
+            ControlFile(
+                "memory", (MEMORY_V1,), lambda n: _single_value(_memory_v1(n)), _UNLIMITED_V1, child_value=_add_margin
+            ),
+        ),
+        (
+            ControlFile(
+                "memory", (MEMORY_V2,), lambda n: _single_value(_round_to_pages(n.memory_bytes)), child_value=str
+            ),
+        ),
     ),
-    Knob(
+    CgroupSetting(
         "swap",
         (
-            File(
+            ControlFile(
                 "memory",
                 (MEMSW_V1,),
-                lambda n: _one(_memory_and_swap(n)),
-                _NONE_FREE,
+                lambda n: _single_value(_memory_and_swap(n)),
+                _UNLIMITED_V1,
                 lambda n: not n.swap_bytes,
-                inside=_with_first_met,
+                child_value=_add_margin,
             ),
         ),
         (
-            File(
+            ControlFile(
                 "memory",
                 ("memory.swap.max",),
-                lambda n: {"": str(_pages(n.swap_bytes))} if n.memory_bytes else {},
+                lambda n: {"": str(_round_to_pages(n.swap_bytes))} if n.memory_bytes else {},
                 optional=lambda n: not n.swap_bytes,
-                inside=str,
+                child_value=str,
             ),
         ),
     ),
-    Knob(
+    CgroupSetting(
         "soft",
         (
-            File(
+            ControlFile(
                 "memory",
                 ("memory.soft_limit_in_bytes",),
-                lambda n: _one(_pages(n.memory_soft_bytes)),
-                _NONE_FREE,
-                inside=str,
-                may_be_idle=True,
+                lambda n: _single_value(_round_to_pages(n.memory_soft_bytes)),
+                _UNLIMITED_V1,
+                child_value=str,
+                may_be_ignored=True,
             ),
         ),
-        (File("memory", ("memory.low",), lambda n: _one(_pages(n.memory_soft_bytes)), "0", inside=str, granted=True),),
+        (
+            ControlFile(
+                "memory",
+                ("memory.low",),
+                lambda n: _single_value(_round_to_pages(n.memory_soft_bytes)),
+                "0",
+                child_value=str,
+                is_summed=True,
+            ),
+        ),
     ),
-    Knob("high", (), (File("memory", ("memory.high",), lambda n: _one(_pages(n.memory_high_bytes)), inside=str),)),
-    Knob(
+    CgroupSetting(
+        "high",
+        (),
+        (
+            ControlFile(
+                "memory",
+                ("memory.high",),
+                lambda n: _single_value(_round_to_pages(n.memory_high_bytes)),
+                child_value=str,
+            ),
+        ),
+    ),
+    CgroupSetting(
         "swappiness",
         (
-            File(
+            ControlFile(
                 "memory",
                 ("memory.swappiness",),
                 lambda n: {} if n.swappiness is None else {"": str(n.swappiness)},
                 "60",
-                each=True,
+                copy_to_children=True,
             ),
         ),
         (),
     ),
-    Knob("oom-group", (), (File("memory", ("memory.oom.group",), lambda n: _one(n.oom_group and 1), "0", inside=str),)),
-    Knob(
-        "cpu",
-        (File("cpu", ("cpu.shares",), lambda n: _one(_shares(n)), "1024", weight=True),),
-        (File("cpu", ("cpu.weight",), lambda n: _one(_weight(n)), "100", weight=True),),
+    CgroupSetting(
+        "oom-group",
+        (),
+        (
+            ControlFile(
+                "memory", ("memory.oom.group",), lambda n: _single_value(n.oom_group and 1), "0", child_value=str
+            ),
+        ),
     ),
-    Knob(
+    CgroupSetting(
+        "cpu",
+        (ControlFile("cpu", ("cpu.shares",), lambda n: _single_value(_shares(n)), "1024", weight=True),),
+        (ControlFile("cpu", ("cpu.weight",), lambda n: _single_value(_weight(n)), "100", weight=True),),
+    ),
+    CgroupSetting(
         "cpu-period",
         (
-            File("cpu", ("cpu.cfs_period_us",), lambda n: _one(_period_us(n)), "100000", inside=str, frees=QUOTA_V1),
-            File("cpu", (QUOTA_V1,), lambda n: _one(_quota_us(n)), "-1", inside=str, frees=QUOTA_V1),
+            ControlFile(
+                "cpu",
+                ("cpu.cfs_period_us",),
+                lambda n: _single_value(_period_us(n)),
+                "100000",
+                child_value=str,
+                lift_in_children=QUOTA_V1,
+            ),
+            ControlFile(
+                "cpu",
+                (QUOTA_V1,),
+                lambda n: _single_value(_quota_us(n)),
+                "-1",
+                child_value=str,
+                lift_in_children=QUOTA_V1,
+            ),
         ),
-        (File("cpu", ("cpu.max",), lambda n: _one(_bandwidth(n)), "max 100000", inside=str),),
+        (ControlFile("cpu", ("cpu.max",), lambda n: _single_value(_bandwidth(n)), "max 100000", child_value=str),),
     ),
-    Knob(
+    CgroupSetting(
         "pids",
-        (File("pids", ("pids.max",), lambda n: _one(n.pids_max), inside=str),),
-        (File("pids", ("pids.max",), lambda n: _one(n.pids_max), inside=str),),
+        (ControlFile("pids", ("pids.max",), lambda n: _single_value(n.pids_max), child_value=str),),
+        (ControlFile("pids", ("pids.max",), lambda n: _single_value(n.pids_max), child_value=str),),
     ),
-    Knob(
+    CgroupSetting(
         "cpuset",
         (
-            File("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
-            File("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
+            ControlFile("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
+            ControlFile("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
         ),
         (
-            File("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
-            File("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
+            ControlFile("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
+            ControlFile("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
         ),
     ),
-    Knob(
+    CgroupSetting(
         "disk",
         (
             _throttle("read_bps", lambda disk: disk.read_bytes),
@@ -292,16 +344,32 @@ KNOBS = (
             _throttle("read_iops", lambda disk: disk.read_ops),
             _throttle("write_iops", lambda disk: disk.write_ops),
         ),
-        (File("io", ("io.max",), _io_max, "rbps=max wbps=max riops=max wiops=max"),),
+        (ControlFile("io", ("io.max",), _io_max, "rbps=max wbps=max riops=max wiops=max"),),
     ),
-    Knob(
+    CgroupSetting(
         "disk-weight",
-        (File("blkio", ("blkio.bfq.weight",), lambda n: _one(n.disk_weight), "100", weight=True),),
-        (File("io", ("io.bfq.weight", "io.weight"), lambda n: _one(n.disk_weight), "100", weight=True),),
+        (ControlFile("blkio", ("blkio.bfq.weight",), lambda n: _single_value(n.disk_weight), "100", weight=True),),
+        (
+            ControlFile(
+                "io", ("io.bfq.weight", "io.weight"), lambda n: _single_value(n.disk_weight), "100", weight=True
+            ),
+        ),
     ),
     *(
-        Knob(f"hugetlb-{page}", (_huge(page, "limit_in_bytes", _NONE_FREE),), (_huge(page, "max", "max"),))
+        CgroupSetting(
+            f"hugetlb-{page}",
+            (_huge_page_file(page, "limit_in_bytes", _UNLIMITED_V1),),
+            (_huge_page_file(page, "max", "max"),),
+        )
         for page in _PAGE_BYTES
     ),
-    Knob("net-class", (File("net_cls", ("net_cls.classid",), lambda n: _one(n.net_class), "0", each=True),), ()),
+    CgroupSetting(
+        "net-class",
+        (
+            ControlFile(
+                "net_cls", ("net_cls.classid",), lambda n: _single_value(n.net_class), "0", copy_to_children=True
+            ),
+        ),
+        (),
+    ),
 )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from node.base.host.cgroups.files import read
 from node.base.host.cgroups.groups import PAYLOAD, Cgroups
-from node.base.host.cgroups.memory_pool import reclaimable_bytes, statistics, swapped_bytes
+from node.base.host.cgroups.memory_pool import read_memory_stat, reclaimable_bytes, swapped_bytes
 
 
 class Demand(NamedTuple):
@@ -24,15 +24,15 @@ class Demand(NamedTuple):
 
 def read_demand(cgroups: Cgroups, name: str) -> Demand:
     memory, cpu_ns, _ = cgroups.usage(name)
-    return Demand(cpu_ns, _waited_ns(cgroups, name), max(0, memory + _beside_bytes(cgroups, name)))
+    return Demand(cpu_ns, _waited_ns(cgroups, name), max(0, memory + _memory_adjustment_bytes(cgroups, name)))
 
 
-def _beside_bytes(cgroups: Cgroups, name: str) -> int:
+def _memory_adjustment_bytes(cgroups: Cgroups, name: str) -> int:
     """What its memory is more than the counter says: swapped pages less what the kernel can take back."""
-    hierarchy, group = cgroups.layout.having("memory"), cgroups.directory("memory", name)
+    hierarchy, group = cgroups.layout.hierarchy_for("memory"), cgroups.directory("memory", name)
     if hierarchy is None or group is None:
         return 0
-    fields = statistics(group)
+    fields = read_memory_stat(group)
     swapped = swapped_bytes(group, fields, unified=hierarchy.unified)
     return swapped - reclaimable_bytes(fields, unified=hierarchy.unified)
 

@@ -16,7 +16,7 @@ DEVICES = ("c 1:3", "c 1:5", "c 1:7", "c 1:8", "c 1:9", "c 5:0", "c 5:1", "c 5:2
 _ALL = "a *:* rwm"
 
 
-def close_root(path: Path, grantable: Sequence[str]) -> None:
+def restrict_root(path: Path, grantable: Sequence[str]) -> None:
     """v1 takes "all" only before there are groups below; with them it has been done. Rules: "c 10:229 rwm"."""
     if _ALL in read(path / "devices.list"):
         write(path / "devices.deny", "a")
@@ -26,7 +26,7 @@ def close_root(path: Path, grantable: Sequence[str]) -> None:
         write(path / "devices.allow", rule)
 
 
-def merged(rules: Iterable[str]) -> set[str]:
+def merge_rules(rules: Iterable[str]) -> set[str]:
     """Return rules with one for each device, as the kernel keeps them. A grant may repeat one of the usual devices."""
     letters: dict[str, str] = {}
     for device, _, access in (rule.rpartition(" ") for rule in rules):
@@ -36,7 +36,7 @@ def merged(rules: Iterable[str]) -> set[str]:
 
 def restrict(path: Path, granted: Sequence[str]) -> None:
     """Allow a container's group only the usual devices and those it is granted. Raises CgroupError."""
-    wanted = merged([*(f"{device} rwm" for device in DEVICES), *granted])
+    wanted = merge_rules([*(f"{device} rwm" for device in DEVICES), *granted])
     try:
         write(path / "devices.deny", "a")
         for rule in sorted(wanted):

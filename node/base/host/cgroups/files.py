@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 
 READ_BYTES_MAX = 65_536
 
@@ -33,23 +33,23 @@ def read(file: Path | str, size: int = READ_BYTES_MAX) -> str:
         os.close(descriptor)
 
 
-def remove_tree(path: Path | str, above: int | None = None) -> bool:
+def remove_tree(path: Path | str, parent_fd: int | None = None) -> bool:
     """rmdir from the leaves up; False where something is still in use.
 
     By descriptors (`above`: the parent's): the names that a container gave its groups may be too long for one path.
     """
-    if _is_gone(path, above):
+    if _try_rmdir(path, parent_fd):
         return True
-    with suppress(FileNotFoundError), held(os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=above)) as group:
-        inner = [entry.name for entry in os.scandir(group) if entry.is_dir(follow_symlinks=False)]
-        return all(remove_tree(each, group) for each in inner) and _is_gone(path, above)
+    with suppress(FileNotFoundError), closing_fd(os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=parent_fd)) as group:
+        children = [entry.name for entry in os.scandir(group) if entry.is_dir(follow_symlinks=False)]
+        return all(remove_tree(child, group) for child in children) and _try_rmdir(path, parent_fd)
     return True
 
 
-def _is_gone(path: Path | str, above: int | None) -> bool:
+def _try_rmdir(path: Path | str, parent_fd: int | None) -> bool:
     """Most groups have no others below them by now, so that is tried before it is asked."""
     try:
-        os.rmdir(path, dir_fd=above)
+        os.rmdir(path, dir_fd=parent_fd)
     except FileNotFoundError:
         return True
     except OSError as error:

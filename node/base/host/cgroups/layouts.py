@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 
 CONTROLLERS_V1 = frozenset(
     ("cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio", "hugetlb", "net_cls", "net_prio")
@@ -25,7 +25,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     hierarchies: tuple[Hierarchy, ...]
 
-    def having(self, controller: str) -> Hierarchy | None:
+    def hierarchy_for(self, controller: str) -> Hierarchy | None:
         return next((h for h in self.hierarchies if controller in h.controllers), None)
 
     @property
@@ -38,24 +38,22 @@ class Layout(msgspec.Struct, frozen=True):
         return next((h for h in self.hierarchies if h.unified), None)
 
 
-def detect(mounts: str | None = None, first_process: str | None = None) -> Layout:
+def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout:
     """The layout, from /proc/self/mounts and /proc/1/cgroup (given as texts in tests)."""
     mounts = Path("/proc/self/mounts").read_text(errors="surrogateescape") if mounts is None else mounts
-    first_process = (
-        Path("/proc/1/cgroup").read_text(errors="surrogateescape") if first_process is None else first_process
-    )
-    bases = groups_by_controller(first_process)
+    init_cgroups = Path("/proc/1/cgroup").read_text(errors="surrogateescape") if init_cgroups is None else init_cgroups
+    bases = groups_by_controller(init_cgroups)
     hierarchies: dict[frozenset[str], Hierarchy] = {}
     for line in filter(None, mounts.split("\n")):
         _, mount, kind, options, *_ = line.split(" ")
         if kind not in ("cgroup", "cgroup2") or not mount.startswith("/sys/fs/cgroup"):
             continue
         unified = kind == "cgroup2"
-        words = {"unified"} if unified else {w for w in options.split(",") if w in CONTROLLERS_V1 or _is_name(w)}
-        base = next((bases[word] for word in words if word in bases), "")
+        keys = {"unified"} if unified else {w for w in options.split(",") if w in CONTROLLERS_V1 or _is_name(w)}
+        base = next((bases[key] for key in keys if key in bases), "")
         root = Path(mount + base)
-        controllers = _controllers_v2(root) if unified else words
-        hierarchies.setdefault(frozenset(words), Hierarchy(root, frozenset(controllers), unified))
+        controllers = _controllers_v2(root) if unified else keys
+        hierarchies.setdefault(frozenset(keys), Hierarchy(root, frozenset(controllers), unified))
     return Layout(tuple(hierarchies.values()))
 
 
@@ -69,9 +67,9 @@ def groups_by_controller(text: str) -> dict[str, str]:
     return groups
 
 
-def _is_name(word: str) -> bool:
-    return word.startswith("name=")
+def _is_name(key: str) -> bool:
+    return key.startswith("name=")
 
 
 def _controllers_v2(root: Path) -> set[str]:
-    return set(text_of(root / "cgroup.controllers").split())
+    return set(read_text_or_empty(root / "cgroup.controllers").split())

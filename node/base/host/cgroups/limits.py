@@ -27,7 +27,7 @@ class HugePageLimit(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MoreLimits:
+class ExtraLimits:
     """What few containers ask for. Zero, None or empty: not limited; swap is the exception, of which 0 is none."""
 
     swap_bytes: int = 0
@@ -48,7 +48,7 @@ class MoreLimits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits(MoreLimits):
+class Limits(ExtraLimits):
     """All of it. `memory_bytes` is without swap; `cpu_milli` is a weight, `cpu_limit_milli` a ceiling."""
 
     memory_bytes: int = 0

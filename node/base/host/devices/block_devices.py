@@ -10,7 +10,7 @@ import os
 import stat
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 
 BLOCK = Path("/sys/dev/block")
 
@@ -22,15 +22,15 @@ def whole_disk(path: Path, block: Path = BLOCK) -> str | None:
     except OSError:
         return None
     number = status.st_rdev if stat.S_ISBLK(status.st_mode) else status.st_dev
-    folder = block / f"{os.major(number)}:{os.minor(number)}"
-    if (folder / "partition").exists():
-        folder = folder.resolve().parent
-    if not (folder / "queue").exists():
+    directory = block / f"{os.major(number)}:{os.minor(number)}"
+    if (directory / "partition").exists():
+        directory = directory.resolve().parent
+    if not (directory / "queue").exists():
         return None
-    return (folder / "dev").read_text().strip()
+    return (directory / "dev").read_text().strip()
 
 
 def scheduler(disk: str, block: Path = BLOCK) -> str:
     """Return the name of the disk's I/O scheduler; "none" where it has none."""
-    text = text_of(block / disk / "queue" / "scheduler")
+    text = read_text_or_empty(block / disk / "queue" / "scheduler")
     return text.partition("[")[2].partition("]")[0] or "none"

@@ -18,7 +18,7 @@ import msgspec
 
 from node.base import logs
 
-FOLDERS = (Path("/etc/cdi"), Path("/var/run/cdi"))
+SPEC_DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
 """The second folder takes precedence, as it is written anew at every start."""
 SUFFIXES = (".json", ".yaml", ".yml")
 FILE_BYTES_MAX = 4 << 20
@@ -73,48 +73,48 @@ class Kind(msgspec.Struct, frozen=True):
     common: Edits = msgspec.field(default_factory=Edits)
     devices: Mapping[str, Edits] = msgspec.field(default_factory=dict)
 
-    def single(self) -> list[str]:
+    def individual_devices(self) -> list[str]:
         """Return the names of single devices, each once: toolkits name them by number and by UUID, and all together."""
         by_files: dict[frozenset[str], str] = {}
         for name, edits in self.devices.items():
             files = frozenset(str(each.path) for each in edits.devices)
-            known = by_files.get(files, name)
-            by_files[files] = min(known, name, key=lambda each: (len(each), each))
+            existing = by_files.get(files, name)
+            by_files[files] = min(existing, name, key=lambda each: (len(each), each))
         all_files = list(by_files)
         return sorted(
             (name for files, name in by_files.items() if files and not any(other < files for other in all_files)),
-            key=_in_order,
+            key=_natural_sort_key,
         )
 
 
-def _in_order(name: str) -> list[tuple[int, str]]:
+def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     """Let 10 come after 9."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
-def read_kinds(folders: Sequence[Path] = FOLDERS) -> dict[str, Kind]:
+def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Kind]:
     """Return all that is described on this host; a file that can't be read is logged, and left out."""
     kinds: dict[str, Kind] = {}
-    for path in spec_files(folders):
+    for path in spec_files(directories):
         skipped: set[str] = set()
         try:
-            name, kind = _kind(_parsed(path), skipped)
+            name, kind = _kind(_load_spec(path), skipped)
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             log.warning("cannot read a CDI file", path=str(path), why=f"{error}")
             continue
         if skipped:
             log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
-        known = kinds.get(name, Kind())
-        kinds[name] = Kind(known.common + kind.common, {**known.devices, **kind.devices})
+        existing = kinds.get(name, Kind())
+        kinds[name] = Kind(existing.common + kind.common, {**existing.devices, **kind.devices})
     return kinds
 
 
-def spec_files(folders: Sequence[Path]) -> list[Path]:
+def spec_files(directories: Sequence[Path]) -> list[Path]:
     """Return the CDI specs in these directories, in order of increasing precedence."""
-    return [each for folder in folders for each in sorted(folder.glob("*")) if each.suffix in SUFFIXES]
+    return [each for directory in directories for each in sorted(directory.glob("*")) if each.suffix in SUFFIXES]
 
 
-def _parsed(path: Path) -> Any:
+def _load_spec(path: Path) -> Any:
     if path.stat().st_size > FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     if path.stat().st_uid != 0 and os.geteuid() == 0:
@@ -221,6 +221,6 @@ def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[H
 
 
 def _links_to(path: str) -> list[str]:
-    folder, stem = os.path.dirname(path), os.path.basename(path).partition(".so")[0]
-    links = (each for each in os.scandir(folder) if each.name.startswith(f"{stem}.so") and each.is_symlink())
+    directory, stem = os.path.dirname(path), os.path.basename(path).partition(".so")[0]
+    links = (each for each in os.scandir(directory) if each.name.startswith(f"{stem}.so") and each.is_symlink())
     return sorted(each.name for each in links if os.path.realpath(each.path) == os.path.realpath(path))

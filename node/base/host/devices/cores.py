@@ -17,12 +17,12 @@ import msgspec
 
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
-from scheduler.model.spec.limits import members
+from scheduler.model.spec.limits import parse_cpu_list
 
 SYSTEM = Path("/sys/devices/system/node")
 
 
-class Pinned(msgspec.Struct, frozen=True):
+class CoreAssignment(msgspec.Struct, frozen=True):
     """Cores, and the memory nodes they are nearest to."""
 
     cores: tuple[int, ...]
@@ -31,13 +31,15 @@ class Pinned(msgspec.Struct, frozen=True):
 
 def cores_by_memory_node(system: Path = SYSTEM, usable: Sequence[int] | None = None) -> dict[int, tuple[int, ...]]:
     """Return the cores this process may use, by memory node; all under node 0 where the kernel knows of none."""
-    mine = set(os.sched_getaffinity(0) if usable is None else usable)
+    allowed = set(os.sched_getaffinity(0) if usable is None else usable)
     cores = {}
-    for folder in sorted(system.glob("node[0-9]*")):
-        near = tuple(core for core in members((folder / "cpulist").read_text().strip()) if core in mine)
-        if near:
-            cores[int(folder.name.removeprefix("node"))] = near
-    return cores or {0: tuple(sorted(mine))}
+    for directory in sorted(system.glob("node[0-9]*")):
+        node_cores = tuple(
+            core for core in parse_cpu_list((directory / "cpulist").read_text().strip()) if core in allowed
+        )
+        if node_cores:
+            cores[int(directory.name.removeprefix("node"))] = node_cores
+    return cores or {0: tuple(sorted(allowed))}
 
 
 class CorePool:
@@ -68,20 +70,20 @@ class CorePool:
         owned = {core for cores in self._owned.values() for core in cores}
         return tuple(core for core in self._all() if core not in owned)
 
-    def take(self, name: str, count: int, avoided: Collection[int] = ()) -> Pinned:
+    def acquire(self, name: str, count: int, avoided: Collection[int] = ()) -> CoreAssignment:
         """The name's cores, durable when this returns; the same again for a name that has some. `avoided`: cores that
         others asked for by number. Blocks for a sync. Raises HostError when there are not enough."""
         if name not in self._owned:
             free = self._free(avoided)
-            most = min(sum(map(len, free.values())), self._count_max - sum(map(len, self._owned.values())))
-            if count > most:
-                raise HostError(f"Cannot assign {count} exclusive cores: only {most} are available.")
+            available = min(sum(map(len, free.values())), self._count_max - sum(map(len, self._owned.values())))
+            if count > available:
+                raise HostError(f"Cannot assign {count} exclusive cores: only {available} are available.")
             self._write({**self._owned, name: _pick(free, count)})
         cores = self._owned[name]
-        near = tuple(node for node, all_ in sorted(self._by_node.items()) if set(cores) & set(all_))
-        return Pinned(cores, near)
+        memory_nodes = tuple(node for node, all_ in sorted(self._by_node.items()) if set(cores) & set(all_))
+        return CoreAssignment(cores, memory_nodes)
 
-    def give_back(self, name: str) -> bool:
+    def release(self, name: str) -> bool:
         """Idempotent; True if it had any. Blocks for a sync. Where that can't be written the next agent does it again,
         for nobody of that name is there."""
         if name not in self._owned:
@@ -108,9 +110,9 @@ class CorePool:
 def _pick(free: dict[int, tuple[int, ...]], count: int) -> tuple[int, ...]:
     picked: list[int] = []
     while len(picked) < count:
-        wanted = count - len(picked)
-        enough = [(len(cores), node) for node, cores in free.items() if len(cores) >= wanted]
+        needed = count - len(picked)
+        enough = [(len(cores), node) for node, cores in free.items() if len(cores) >= needed]
         # None has enough: the one with the most, so that the fewest are touched.
         node = min(enough)[1] if enough else max(free, key=lambda each: (len(free[each]), -each))
-        picked += free.pop(node)[:wanted]
+        picked += free.pop(node)[:needed]
     return tuple(sorted(picked))

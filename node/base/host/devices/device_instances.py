@@ -25,21 +25,21 @@ TYPE = r"[A-Za-z0-9][A-Za-z0-9._-]{0,30}"
 PATHS = r"/dev/[^\s:+]+(?:\+/dev/[^\s:+]+)*"
 INSTANCE = rf"(?:{TYPE}:)?(?:{PATHS}|{KIND}(?:={DEVICE})?)"
 """`/dev/fpga0`, `a100:/dev/nvidia0`, `/dev/dri/card0+/dev/dri/renderD128`, `nvidia.com/gpu=0`, `t4:nvidia.com/gpu`."""
-BESIDE = {
+COMPANION_DEVICES = {
     "/dev/nvidia": ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools", "/dev/nvidia-modeset"),
     "/dev/dri/": ("/dev/kfd",),
 }
 """What goes with each device whose path begins so."""
-_WORD = re.compile(rf"(?:({TYPE}):)?(.+)")
+_ENTRY = re.compile(rf"(?:({TYPE}):)?(.+)")
 
 log = logs.get("devices")
 
 
-class NoneFree(HostError):
+class DevicesUnavailable(HostError):
     """Others have the devices that a container is to have."""
 
 
-class Instance(msgspec.Struct, frozen=True):
+class DeviceInstance(msgspec.Struct, frozen=True):
     """One of a resource; `type`: "" where it has none. `source`: as it was written, which tells its maker."""
 
     source: str
@@ -47,15 +47,17 @@ class Instance(msgspec.Struct, frozen=True):
     edits: Edits
 
 
-Instances = Mapping[str, Sequence[Instance]]
+Instances = Mapping[str, Sequence[DeviceInstance]]
 """By the resource's name."""
 
 
-def read_instances(extra: Mapping[str, str], kinds: Mapping[str, Kind], *, find: bool) -> dict[str, list[Instance]]:
+def read_instances(
+    extra: Mapping[str, str], kinds: Mapping[str, Kind], *, find: bool
+) -> dict[str, list[DeviceInstance]]:
     """Return the instances of each resource that has any: those that are named, and with `find` the GPUs that this host
     describes, where the name is free. What isn't there is left out."""
     by_name = {
-        name: [each for word in text.split() for each in _instances(name, word, kinds)]
+        name: [each for entry in text.split() for each in _instances(name, entry, kinds)]
         for name, text in extra.items()
         if not text.isdigit()
     }
@@ -67,7 +69,7 @@ def read_instances(extra: Mapping[str, str], kinds: Mapping[str, Kind], *, find:
 def _gpus(kinds: Mapping[str, Kind]) -> list[str]:
     """Return the kinds that are GPUs, without those that describe the same ones again: NVIDIA's operator for Kubernetes
     has up to four, one of them with all as one. Whichever tells most devices apart counts."""
-    singles = {name: kind.single() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
+    singles = {name: kind.individual_devices() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
     chosen: list[str] = []
     seen: set[str] = set()
     for name in sorted(singles, key=lambda each: (-len(singles[each]), len(each), each)):
@@ -79,16 +81,18 @@ def _gpus(kinds: Mapping[str, Kind]) -> list[str]:
     return sorted(chosen)
 
 
-def _instances(name: str, word: str, kinds: Mapping[str, Kind]) -> Iterable[Instance]:
-    match = _WORD.fullmatch(word)
+def _instances(name: str, entry: str, kinds: Mapping[str, Kind]) -> Iterable[DeviceInstance]:
+    match = _ENTRY.fullmatch(entry)
     assert match is not None
     type, source = match[1] or "", match[2]
     if source.startswith("/"):
         files = [device_file(path) for path in source.split("+")]
         if all(files):
-            beside = [each for start, paths in BESIDE.items() if source.startswith(start) for each in paths]
-            more = [device_file(path) for path in beside if Path(path).exists()]
-            yield Instance(source, type, Edits(tuple(filter(None, (*files, *more)))))
+            companions = [
+                each for start, paths in COMPANION_DEVICES.items() if source.startswith(start) for each in paths
+            ]
+            more = [device_file(path) for path in companions if Path(path).exists()]
+            yield DeviceInstance(source, type, Edits(tuple(filter(None, (*files, *more)))))
         return
     kind_name, equals, device = source.partition("=")
     kind = kinds.get(kind_name)
@@ -100,8 +104,8 @@ def _instances(name: str, word: str, kinds: Mapping[str, Kind]) -> Iterable[Inst
             why=f"no CDI file describes {source} (known kinds: {known})",
         )
         return
-    for each in [device] if equals else kind.single():
-        yield Instance(f"{kind_name}={each}", type, kind.common + kind.devices[each])
+    for each in [device] if equals else kind.individual_devices():
+        yield DeviceInstance(f"{kind_name}={each}", type, kind.common + kind.devices[each])
 
 
 def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
@@ -114,10 +118,10 @@ def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
 
 
 def rules(instances: Instances) -> list[str]:
-    return sorted({file.rule for own in instances.values() for each in own for file in each.edits.devices})
+    return sorted({file.rule for devices in instances.values() for each in devices for file in each.edits.devices})
 
 
-class InstancePool:
+class DevicePool:
     """The instances that each container has, by their places in the resource's list."""
 
     def __init__(self, path: Path, instances: Instances) -> None:
@@ -135,19 +139,21 @@ class InstancePool:
             raise HostError(f"Cannot read the device assignments in {self._path}: {error}.") from error
         return record
 
-    def take(self, holder: str, wanted: Mapping[str, int]) -> dict[str, list[Instance]]:
+    def acquire(self, holder: str, requested: Mapping[str, int]) -> dict[str, list[DeviceInstance]]:
         """Return the holder's instances, durable when this returns; the same again for one that has some. `wanted`: as
         jobs ask, `gpu` being the number of all. Blocks for a sync. Raises NoneFree, HostError."""
         if holder not in self._owned:
-            chosen = {name: self._choose(name, wanted) for name in self.instances if wanted.get(name)}
-            self._write({**self._owned, holder: {name: [each.source for each in own] for name, own in chosen.items()}})
-        return {name: [self._known(name, source) for source in own] for name, own in self._owned[holder].items()}
+            chosen = {name: self._choose(name, requested) for name in self.instances if requested.get(name)}
+            self._write(
+                {**self._owned, holder: {name: [each.source for each in devices] for name, devices in chosen.items()}}
+            )
+        return {name: [self._find(name, source) for source in devices] for name, devices in self._owned[holder].items()}
 
-    def give_back(self, holder: str) -> None:
+    def release(self, holder: str) -> None:
         """Idempotent. Blocks for a sync if it had any. Where that can't be written the next agent does it again, for
         nobody of that name is there."""
         if holder in self._owned:
-            owned = {name: own for name, own in self._owned.items() if name != holder}
+            owned = {name: devices for name, devices in self._owned.items() if name != holder}
             with suppress(OSError):
                 self._write(owned)
             self._owned = owned
@@ -155,29 +161,29 @@ class InstancePool:
     def holders(self) -> tuple[str, ...]:
         return tuple(self._owned)
 
-    def place(self, name: str, instance: Instance) -> int:
-        return next(place for place, each in enumerate(self.instances[name]) if each.source == instance.source)
+    def index_of(self, name: str, instance: DeviceInstance) -> int:
+        return next(index_of for index_of, each in enumerate(self.instances[name]) if each.source == instance.source)
 
-    def _known(self, name: str, source: str) -> Instance:
+    def _find(self, name: str, source: str) -> DeviceInstance:
         instance = next((each for each in self.instances.get(name, ()) if each.source == source), None)
         if instance is None:
             raise HostError(f"Device {source} is no longer configured on this node ({name} in resources.extra).")
         return instance
 
-    def _choose(self, name: str, wanted: Mapping[str, int]) -> list[Instance]:
-        taken = {source for own in self._owned.values() for source in own.get(name, ())}
+    def _choose(self, name: str, requested: Mapping[str, int]) -> list[DeviceInstance]:
+        taken = {source for devices in self._owned.values() for source in devices.get(name, ())}
         free = [each for each in self.instances[name] if each.source not in taken]
-        chosen: list[Instance] = []
-        for each, count in wanted.items():
+        chosen: list[DeviceInstance] = []
+        for each, count in requested.items():
             if each.startswith(f"{name}/"):
-                own = [one for one in free if one.type == each.partition("/")[2]][:count]
-                _require(len(own) == count, each, count)
-                chosen += own
+                devices = [device for device in free if device.type == each.partition("/")[2]][:count]
+                _require(len(devices) == count, each, count)
+                chosen += devices
         rest = [each for each in free if each not in chosen]
-        left = Counter(each.type for each in rest)
-        rest.sort(key=lambda each: -left[each.type])  # without a type, take instances of the most common one
-        chosen += rest[: wanted[name] - len(chosen)]
-        _require(len(chosen) >= wanted[name], name, wanted[name])
+        free_by_type = Counter(each.type for each in rest)
+        rest.sort(key=lambda each: -free_by_type[each.type])  # without a type, take instances of the most common one
+        chosen += rest[: requested[name] - len(chosen)]
+        _require(len(chosen) >= requested[name], name, requested[name])
         return sorted(chosen, key=self.instances[name].index)
 
     def _write(self, owned: dict[str, dict[str, list[str]]]) -> None:
@@ -187,4 +193,4 @@ class InstancePool:
 
 def _require(enough: bool, name: str, count: int) -> None:
     if not enough:
-        raise NoneFree(f"Cannot assign {count} of resource {name}: not enough devices are free.")
+        raise DevicesUnavailable(f"Cannot assign {count} of resource {name}: not enough devices are free.")

@@ -14,32 +14,32 @@ import struct
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 
 _SUBVOLUME_CREATE, _QGROUP_LIMIT, _GET_ATTRIBUTES, _SET_ATTRIBUTES = 0x5000940E, 0x8030942B, 0x801C581F, 0x401C5820
 """ioctls of linux/btrfs.h and linux/fs.h."""
-_SUBVOLUMES_INODE = 256
-_MOST_REFERRED = 1
+_SUBVOLUME_INODE = 256
+_LIMIT_MAX_REFERENCED = 1
 _ATTRIBUTES = struct.Struct("=5I8x")
-_INHERITED = 0x200
+_PROJECT_INHERIT = 0x200
 """Files below a folder with this flag belong to its project."""
 _QUOTACTL_FD, _SET_PROJECTS_QUOTA = 443, 0x800008 << 8 | 2
 _BLOCK_BYTES, _BLOCKS_ARE_SET = 1024, 1
-_OWN_PROJECTS = 1 << 31
+_PROJECT_ID_BASE = 1 << 31
 """Above the numbers that operators give to projects of their own."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def make_bounded(folder: Path, bytes_max: int) -> bool:
+def create_with_quota(directory: Path, bytes_max: int) -> bool:
     """Make the folder unless it is there, and return whether no more than this fits below it from now on."""
-    if not folder.exists():
-        _make(folder)
-    with _opened(folder) as opened:
-        inode = os.fstat(opened).st_ino
-        for bound in (_by_qgroup, _by_project):
+    if not directory.exists():
+        _create(directory)
+    with _opened(directory) as descriptor:
+        inode = os.fstat(descriptor).st_ino
+        for set_quota in (_set_qgroup_quota, _set_project_quota):
             with suppress(OSError):
-                return bound(opened, inode, bytes_max)
+                return set_quota(descriptor, inode, bytes_max)
     return False
 
 
@@ -54,46 +54,46 @@ def rename_in_place(directory: Path, name: str) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        with _opened(directory.parent) as parent, _opened(directory) as opened:
+        with _opened(directory.parent) as parent, _opened(directory) as descriptor:
             project = _attributes(parent)[3]
-            flags, extent, extents, _, copied = _attributes(opened)
-            fcntl.ioctl(opened, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags, extent, extents, project, copied))
+            flags, extent, extents, _, copied = _attributes(descriptor)
+            fcntl.ioctl(descriptor, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags, extent, extents, project, copied))
         directory.rename(directory.with_name(name))
 
 
 def _opened(directory: Path) -> AbstractContextManager[int]:
-    return held(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    return closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
 
-def _attributes(opened: int) -> tuple[int, ...]:
+def _attributes(descriptor: int) -> tuple[int, ...]:
     """Return the fields of the inode's `struct fsxattr`."""
-    return _ATTRIBUTES.unpack(fcntl.ioctl(opened, _GET_ATTRIBUTES, bytes(_ATTRIBUTES.size)))
+    return _ATTRIBUTES.unpack(fcntl.ioctl(descriptor, _GET_ATTRIBUTES, bytes(_ATTRIBUTES.size)))
 
 
-def _make(folder: Path) -> None:
+def _create(directory: Path) -> None:
     """Make a subvolume where there is such a thing: only these have a qgroup."""
-    with _opened(folder.parent) as parent:
+    with _opened(directory.parent) as parent:
         try:
-            fcntl.ioctl(parent, _SUBVOLUME_CREATE, bytearray(struct.pack("=q4088s", 0, os.fsencode(folder.name))))
+            fcntl.ioctl(parent, _SUBVOLUME_CREATE, bytearray(struct.pack("=q4088s", 0, os.fsencode(directory.name))))
         except OSError:
-            folder.mkdir(exist_ok=True)
-    folder.chmod(0o700)
+            directory.mkdir(exist_ok=True)
+    directory.chmod(0o700)
 
 
-def _by_qgroup(opened: int, inode: int, bytes_max: int) -> bool:
-    if inode == _SUBVOLUMES_INODE:  # else it would be the limit of all that is around it
-        fcntl.ioctl(opened, _QGROUP_LIMIT, struct.pack("=6Q", 0, _MOST_REFERRED, bytes_max, 0, 0, 0))
+def _set_qgroup_quota(descriptor: int, inode: int, bytes_max: int) -> bool:
+    if inode == _SUBVOLUME_INODE:  # else it would be the limit of all that is around it
+        fcntl.ioctl(descriptor, _QGROUP_LIMIT, struct.pack("=6Q", 0, _LIMIT_MAX_REFERENCED, bytes_max, 0, 0, 0))
         return True
     raise OSError
 
 
-def _by_project(opened: int, inode: int, bytes_max: int) -> bool:
+def _set_project_quota(descriptor: int, inode: int, bytes_max: int) -> bool:
     """Give the folder a project of its own, called after its inode. What was below it before does not count."""
-    project = _OWN_PROJECTS | inode & (_OWN_PROJECTS - 1)
-    flags, extent, extents, _, copied = _attributes(opened)
-    wanted = _ATTRIBUTES.pack(flags | _INHERITED, extent, extents, project, copied)
-    fcntl.ioctl(opened, _SET_ATTRIBUTES, wanted)
+    project = _PROJECT_ID_BASE | inode & (_PROJECT_ID_BASE - 1)
+    flags, extent, extents, _, copied = _attributes(descriptor)
+    attributes = _ATTRIBUTES.pack(flags | _PROJECT_INHERIT, extent, extents, project, copied)
+    fcntl.ioctl(descriptor, _SET_ATTRIBUTES, attributes)
     quota = struct.pack("=8QI4x", bytes_max // _BLOCK_BYTES, 0, 0, 0, 0, 0, 0, 0, _BLOCKS_ARE_SET)
-    if _libc.syscall(_QUOTACTL_FD, opened, _SET_PROJECTS_QUOTA, ctypes.c_uint(project), quota):
+    if _libc.syscall(_QUOTACTL_FD, descriptor, _SET_PROJECTS_QUOTA, ctypes.c_uint(project), quota):
         raise OSError(ctypes.get_errno(), "quotactl_fd")
     return True

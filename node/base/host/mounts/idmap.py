@@ -17,15 +17,15 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.mount_calls import MountError
 
-__all__ = ["IdMap", "IdMapping", "IdMaps", "IdmappedMounts", "MountError", "is_mounted", "keep_own", "write_maps"]
+__all__ = ["IdMap", "IdMapping", "IdMaps", "IdmappedMounts", "MountError", "is_mounted", "range_mapping", "write_maps"]
 
-MAPS_KEPT_MAX = 64
+CACHE_SIZE_MAX = 64
 NOBODY = 65_534
-PARTED_MAX = 64
+GAPS_MAX = 64
 
 
 class IdMap(msgspec.Struct, frozen=True):
@@ -52,27 +52,27 @@ class IdMapping(msgspec.Struct, frozen=True):
 
     def on_disk(self, first_id: int, count: int) -> IdMapping:
         """Return it for a disk on which 0, 1, ... are written as `count` ids from `first_id` on."""
-        return IdMapping(_moved(self.users, first_id, count), _moved(self.groups, first_id, count))
+        return IdMapping(_shift_on_disk(self.users, first_id, count), _shift_on_disk(self.groups, first_id, count))
 
 
-def keep_own(first_id: int, width: int, users: Iterable[int] = (), groups: Iterable[int] = ()) -> IdMapping:
+def range_mapping(first_id: int, width: int, users: Iterable[int] = (), groups: Iterable[int] = ()) -> IdMapping:
     """Map ids from 0 to `width` to those from `first_id` on, except `own` ids, which are the same on both sides."""
-    return IdMapping(_around(first_id, width, users), _around(first_id, width, groups))
+    return IdMapping(_maps_with_identity_ids(first_id, width, users), _maps_with_identity_ids(first_id, width, groups))
 
 
-def _around(first_id: int, width: int, own: Iterable[int]) -> tuple[IdMap, ...]:
+def _maps_with_identity_ids(first_id: int, width: int, identity_ids: Iterable[int]) -> tuple[IdMap, ...]:
     maps: list[IdMap] = []
-    after, kept = 0, sorted(set(own))
-    for each in kept:
+    next_id, sorted_ids = 0, sorted(set(identity_ids))
+    for each in sorted_ids:
         # Between very many of them the others stay nobody's: the kernel takes a page of text, and no more.
-        if after < min(each, width) and (not maps or len(kept) <= PARTED_MAX):
-            maps.append(IdMap(after, first_id + after, min(each, width) - after))
+        if next_id < min(each, width) and (not maps or len(sorted_ids) <= GAPS_MAX):
+            maps.append(IdMap(next_id, first_id + next_id, min(each, width) - next_id))
         maps.append(IdMap(each, each, 1))
-        after = each + 1
-    return (*maps, IdMap(after, first_id + after, width - after)) if after < width else tuple(maps)
+        next_id = each + 1
+    return (*maps, IdMap(next_id, first_id + next_id, width - next_id)) if next_id < width else tuple(maps)
 
 
-def _moved(maps: Iterable[IdMap], first_id: int, count: int) -> tuple[IdMap, ...]:
+def _shift_on_disk(maps: Iterable[IdMap], first_id: int, count: int) -> tuple[IdMap, ...]:
     return tuple(
         IdMap(first_id + each.on_disk, each.on_host, min(each.count, count - each.on_disk))
         for each in maps
@@ -88,33 +88,33 @@ def _on_host(maps: Iterable[IdMap], id: int) -> int:
 class IdMaps:
     """Descriptors of user namespaces, the kernel's form of a map; the ones used last are kept. For any thread."""
 
-    def __init__(self, kept_max: int = MAPS_KEPT_MAX) -> None:
-        self._kept_max = kept_max
-        self._kept: OrderedDict[IdMapping, int] = OrderedDict()
+    def __init__(self, cache_size: int = CACHE_SIZE_MAX) -> None:
+        self._cache_size = cache_size
+        self._cache: OrderedDict[IdMapping, int] = OrderedDict()
         self._lock = threading.Lock()
 
-    def attach(self, source: int, shown: str, target: Path, attributes: int, ids: IdMapping) -> None:
+    def attach(self, source: int, label: str, target: Path, attributes: int, ids: IdMapping) -> None:
         """Mount a directory there with its ids mapped. Blocks for milliseconds for a new map. Raises MountError."""
         with self._lock:
             try:
-                mount_calls.attach(source, shown, target, attributes, self._namespace(ids))
+                mount_calls.attach(source, label, target, attributes, self._namespace(ids))
             finally:
-                self._forget(self._kept_max)
+                self._evict(self._cache_size)
 
     def close(self) -> None:
         """Forget all maps; mounts keep theirs."""
         with self._lock:
-            self._forget(0)
+            self._evict(0)
 
     def _namespace(self, ids: IdMapping) -> int:
-        if ids not in self._kept:
-            self._kept[ids] = _user_namespace(ids)
-        self._kept.move_to_end(ids)
-        return self._kept[ids]
+        if ids not in self._cache:
+            self._cache[ids] = _user_namespace(ids)
+        self._cache.move_to_end(ids)
+        return self._cache[ids]
 
-    def _forget(self, count: int) -> None:
-        while len(self._kept) > count:
-            os.close(self._kept.popitem(last=False)[1])
+    def _evict(self, count: int) -> None:
+        while len(self._cache) > count:
+            os.close(self._cache.popitem(last=False)[1])
 
 
 class IdmappedMounts:
@@ -123,7 +123,7 @@ class IdmappedMounts:
     def __init__(self, directory: Path, width: int) -> None:
         self._directory = directory
         self._width = width
-        self._maps = IdMaps(kept_max=0)  # each map is needed once for each image
+        self._maps = IdMaps(cache_size=0)  # each map is needed once for each image
 
     def path(self, source: Path, first_id: int) -> Path:
         status = source.stat()
@@ -136,9 +136,9 @@ class IdmappedMounts:
         if not is_mounted(target, source):
             target.mkdir(parents=True, exist_ok=True)
             target.parent.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
-            with held(os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+            with closing_fd(os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
                 attributes = mount_calls.RDONLY | mount_calls.NODEV
-                self._maps.attach(descriptor, str(source), target, attributes, keep_own(first_id, self._width))
+                self._maps.attach(descriptor, str(source), target, attributes, range_mapping(first_id, self._width))
         return target
 
     def release(self, source: Path) -> None:
@@ -156,10 +156,10 @@ class IdmappedMounts:
 
 def is_mounted(target: Path, source: Path) -> bool:
     try:
-        there, wanted = target.stat(), source.stat()
+        actual, expected = target.stat(), source.stat()
     except FileNotFoundError:
         return False
-    return (there.st_dev, there.st_ino) == (wanted.st_dev, wanted.st_ino)
+    return (actual.st_dev, actual.st_ino) == (expected.st_dev, expected.st_ino)
 
 
 def _remove(target: Path) -> None:

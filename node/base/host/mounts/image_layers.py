@@ -17,12 +17,12 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.errors import HostError
 from node.base.host.mounts import mount_calls
-from node.base.host.mounts.idmap import IdMaps, MountError, keep_own
+from node.base.host.mounts.idmap import IdMaps, MountError, range_mapping
 
-PROBED_IDS = keep_own(100_000, 65_536)
+PROBED_IDS = range_mapping(100_000, 65_536)
 LAYERS = ("image", "shown", "upper", "work", "merged")
 TRIAL_DIRECTORY = "directory"
 USER_XATTR = "userxattr"
@@ -36,14 +36,14 @@ then looks modified and cannot be reused. `uuid=null` prevents that. Older kerne
 """
 
 
-def layers_obstacle(directory: Path, *, idmapped: bool) -> str | None:
+def probe_overlay(directory: Path, *, idmapped: bool) -> str | None:
     """Return what keeps overlayfs from having its layers in this directory; None if nothing does. Leaves nothing there;
     blocks for some milliseconds. `directory`: there, without the characters that overlayfs parts options at."""
-    return _layers_obstacle(directory.stat().st_dev, str(directory), idmapped)
+    return _probe_overlay(directory.stat().st_dev, str(directory), idmapped)
 
 
 @cache
-def _layers_obstacle(_device: int, directory: str, idmapped: bool) -> str | None:
+def _probe_overlay(_device: int, directory: str, idmapped: bool) -> str | None:
     """Cached for each file system while this process lives."""
     try:
         with _trial_overlay(directory, idmapped=idmapped):
@@ -90,24 +90,24 @@ def directory_changes_error(directory: Path) -> str | None:
 def _trial_overlay(directory: str, options: str = "", *, idmapped: bool = False) -> Iterator[Path]:
     """Mount a temporary overlay whose image contains TRIAL_DIRECTORY, and yield its root. Raises MountError."""
     top = Path(tempfile.mkdtemp(prefix=".layers.", dir=directory))
-    image, shown, upper, work, merged = (top / name for name in LAYERS)
+    image, mapped, upper, work, merged = (top / name for name in LAYERS)
     try:
-        for folder in (image, image / TRIAL_DIRECTORY, shown, upper, work, merged):
-            folder.mkdir()
+        for path in (image, image / TRIAL_DIRECTORY, mapped, upper, work, merged):
+            path.mkdir()
         if idmapped:
-            _show(image, shown)
-        layers = f"lowerdir={shown if idmapped else image},upperdir={upper},workdir={work}"
+            _mount_idmapped(image, mapped)
+        layers = f"lowerdir={mapped if idmapped else image},upperdir={upper},workdir={work}"
         mount_calls.mount("overlay", merged, f"{layers},{options}" if options else layers)
         yield merged
     finally:
-        for place in (merged, shown):
-            mount_calls.detach(place)
+        for mount_point in (merged, mapped):
+            mount_calls.detach(mount_point)
         shutil.rmtree(top, ignore_errors=True)
 
 
-def _show(image: Path, shown: Path) -> None:
-    with held(os.open(image, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
-        IdMaps(kept_max=0).attach(descriptor, "a directory", shown, mount_calls.RDONLY, PROBED_IDS)
+def _mount_idmapped(image: Path, mapped: Path) -> None:
+    with closing_fd(os.open(image, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+        IdMaps(cache_size=0).attach(descriptor, "a directory", mapped, mount_calls.RDONLY, PROBED_IDS)
 
 
 class ShiftedCopies:
@@ -145,22 +145,22 @@ def _key(status: os.stat_result) -> str:
 
 def _copy(source: Path, target: Path) -> None:
     """By cp, which keeps hard links and holes, and shares the content where the file system can."""
-    done = subprocess.run(
+    result = subprocess.run(
         ["cp", "-aT", "--reflink=auto", "--", str(source), str(target)], capture_output=True, text=True, check=False
     )
-    if done.returncode != 0:
-        raise HostError(f"Cannot copy an image for its owner's containers: {' '.join(done.stderr.split())[:300]}")
+    if result.returncode != 0:
+        raise HostError(f"Cannot copy an image for its owner's containers: {' '.join(result.stderr.split())[:300]}")
 
 
 def _shift(top: Path, first_id: int, width: int) -> None:
     """Give every file to the same id of the range; no link is followed. A change of owner takes set-id bits away."""
     seen: set[int] = set()
-    waiting = [str(top)]
-    while waiting:
-        path = waiting.pop()
+    pending = [str(top)]
+    while pending:
+        path = pending.pop()
         status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
-            waiting += [entry.path for entry in os.scandir(path)]
+            pending += [entry.path for entry in os.scandir(path)]
         if status.st_ino in seen:
             continue
         if status.st_nlink > 1:

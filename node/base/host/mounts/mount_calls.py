@@ -15,7 +15,7 @@ import struct
 from functools import cache
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 
 _OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
 _AT_FDCWD, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x1000, 0x8000
@@ -52,21 +52,23 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
 
 
 def attach(
-    source: int, shown: str, target: Path, attributes: int, namespace: int = 0, *, recursive: bool = False
+    source: int, label: str, target: Path, attributes: int, namespace: int = 0, *, recursive: bool = False
 ) -> None:
     """Mount the directory behind a descriptor at `target`, idmapped by a user namespace's descriptor if there is one.
     Whatever happens to its path meanwhile: it is this directory and no other. `recursive`: with what is mounted below
     it. Raises MountError."""
     depth = _AT_EMPTY_PATH | (_AT_RECURSIVE if recursive else 0)
-    with held(_checked("open", shown, _OPEN_TREE, source, b"", depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC)) as tree:
-        wanted = attributes | (IDMAP if namespace else 0)
-        packed = ctypes.create_string_buffer(struct.pack("QQQQ", wanted, 0, 0, namespace), 32)
-        _checked("idmap", shown, _MOUNT_SETATTR, tree, b"", depth, packed, 32)
-        _checked("attach", shown, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
+    with closing_fd(
+        _checked("open", label, _OPEN_TREE, source, b"", depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC)
+    ) as tree:
+        flags = attributes | (IDMAP if namespace else 0)
+        packed = ctypes.create_string_buffer(struct.pack("QQQQ", flags, 0, 0, namespace), 32)
+        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", depth, packed, 32)
+        _checked("attach", label, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
 @cache
-def has_attributes() -> bool:
+def has_mount_setattr() -> bool:
     """Whether this kernel has mount_setattr (Linux 5.12)."""
     packed = ctypes.create_string_buffer(32)
     return _syscall(_MOUNT_SETATTR, -1, b"", _AT_EMPTY_PATH, packed, 32) >= 0 or ctypes.get_errno() != errno.ENOSYS
@@ -82,15 +84,15 @@ def detach(target: Path) -> None:
 
 def mount(kind: str, target: Path, options: str = "") -> None:
     """Mount a new file system without a device. Raises MountError."""
-    words = [os.fsencode(word) for word in (kind, target, kind)]
-    if _libc.mount(*words, ctypes.c_ulong(NOSUID | NODEV), os.fsencode(options)) != 0:
+    arguments = [os.fsencode(argument) for argument in (kind, target, kind)]
+    if _libc.mount(*arguments, ctypes.c_ulong(NOSUID | NODEV), os.fsencode(options)) != 0:
         raise MountError(f"cannot mount {kind} at {target}: {os.strerror(ctypes.get_errno())}")
 
 
-def _checked(step: str, shown: str, number: int, *arguments: object) -> int:
+def _checked(step: str, label: str, number: int, *arguments: object) -> int:
     result = _syscall(number, *arguments)
     if result < 0:
-        raise MountError(f"cannot {step} {shown} for use in containers: {os.strerror(ctypes.get_errno())}")
+        raise MountError(f"cannot {step} {label} for use in containers: {os.strerror(ctypes.get_errno())}")
     return result
 
 
@@ -99,7 +101,7 @@ def _syscall(number: int, *arguments: object) -> int:
     return int(_libc.syscall(ctypes.c_long(number), *converted))
 
 
-def mount_places(table: bytes | None = None) -> list[str]:
+def list_mount_points(table: bytes | None = None) -> list[str]:
     """Return the paths, in the kernel's order, as the system takes them back; `table` is /proc/self/mountinfo."""
     lines = (Path("/proc/self/mountinfo").read_bytes() if table is None else table).split(b"\n")
     return [os.fsdecode(_ESCAPED.sub(_byte, line.split(b" ")[4])) for line in lines if line]

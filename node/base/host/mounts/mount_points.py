@@ -27,7 +27,7 @@ def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str
     `images`: uppermost first, as the host sees them, ids mapped. Raises MountPointError, OSError.
     """
     for target in targets:
-        _make_folder(layer, images, target, owner)
+        _make_directory(layer, images, target, owner)
 
 
 def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner: int) -> None:
@@ -36,61 +36,61 @@ def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner:
     Raises MountPointError, OSError.
     """
     name = target.strip("/")
-    status = _status(layer, name) or _below(images, name)
+    status = _lstat(layer, name) or _lstat_in_images(images, name)
     if status is None or stat.S_IMODE(status.st_mode) != WORLD_WRITABLE:
-        _make_folder(layer, images, target, owner, beside_images=True)
+        _make_directory(layer, images, target, owner, force=True)
         (layer / name).chmod(WORLD_WRITABLE)
 
 
-def make_file_points(layer: Path, images: Sequence[Path], shown: Iterable[tuple[Path, str]], owner: int) -> None:
+def make_file_points(layer: Path, images: Sequence[Path], mounts: Iterable[tuple[Path, str]], owner: int) -> None:
     """Make an empty file at each target that nothing is at, a folder where the path on the host is one. Raises
     MountPointError, OSError."""
-    for path, target in shown:
+    for path, target in mounts:
         if path.is_dir():
             make_mount_points(layer, images, [target], owner)
             continue
-        folder = os.path.dirname(target)
-        make_mount_points(layer, images, [folder], owner)
+        directory = os.path.dirname(target)
+        make_mount_points(layer, images, [directory], owner)
         point = layer / target.strip("/")
-        status = _status(layer, target.strip("/")) or _below(images, target.strip("/"))
+        status = _lstat(layer, target.strip("/")) or _lstat_in_images(images, target.strip("/"))
         if status is None:
-            _make_folder(layer, images, folder, owner, beside_images=True)
+            _make_directory(layer, images, directory, owner, force=True)
             point.touch(0o644, exist_ok=False)
             os.chown(point, owner, owner)
         elif not stat.S_ISREG(status.st_mode):
             raise MountPointError(f"Cannot mount a file at {target}: in the image, that path is not a regular file.")
 
 
-def _make_folder(layer: Path, images: Sequence[Path], target: str, owner: int, *, beside_images: bool = False) -> None:
+def _make_directory(layer: Path, images: Sequence[Path], target: str, owner: int, *, force: bool = False) -> None:
     """`beside_images`: also where an image has it. What the image has in it is seen in it all the same."""
     parts = target.strip("/").split("/")
     chain = ["/".join(parts[:depth]) for depth in range(1, len(parts) + 1)]
-    below = [_below(images, path) for path in chain]
-    own = [_status(layer, path) for path in chain]
-    for path, *statuses in zip(chain, below, own, strict=True):
+    in_images = [_lstat_in_images(images, path) for path in chain]
+    in_layer = [_lstat(layer, path) for path in chain]
+    for path, *statuses in zip(chain, in_images, in_layer, strict=True):
         if any(status is not None and not stat.S_ISDIR(status.st_mode) for status in statuses):
             raise MountPointError(
                 f"Cannot mount a directory at {target}: in the image, /{path} is a symlink or a file."
             )
-    if beside_images or (own[-1] is None and below[-1] is None):
-        _make(layer, chain, below, owner)
+    if force or (in_layer[-1] is None and in_images[-1] is None):
+        _make(layer, chain, in_images, owner)
 
 
-def _make(layer: Path, chain: Sequence[str], below: Sequence[os.stat_result | None], owner: int) -> None:
-    for path, status in zip(chain, below, strict=True):
-        made = layer / path
-        if made.exists():
+def _make(layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result | None], owner: int) -> None:
+    for path, status in zip(chain, in_images, strict=True):
+        directory = layer / path
+        if directory.exists():
             continue
-        made.mkdir()
-        made.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # whatever the agent's umask is
-        os.chown(made, *((status.st_uid, status.st_gid) if status else (owner, owner)))
+        directory.mkdir()
+        directory.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # whatever the agent's umask is
+        os.chown(directory, *((status.st_uid, status.st_gid) if status else (owner, owner)))
 
 
-def _below(images: Sequence[Path], path: str) -> os.stat_result | None:
-    return next((status for image in images if (status := _status(image, path)) is not None), None)
+def _lstat_in_images(images: Sequence[Path], path: str) -> os.stat_result | None:
+    return next((status for image in images if (status := _lstat(image, path)) is not None), None)
 
 
-def _status(root: Path, path: str) -> os.stat_result | None:
+def _lstat(root: Path, path: str) -> os.stat_result | None:
     try:
         return os.lstat(f"{root}/{path}")
     except (FileNotFoundError, NotADirectoryError):

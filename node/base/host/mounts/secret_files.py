@@ -11,11 +11,11 @@ import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import mount_calls
 
 MODE = 0o400
-_NO_OTHERS: Mapping[str, int] = {}
+_NO_MODES: Mapping[str, int] = {}
 
 
 class SecretFiles:
@@ -25,20 +25,22 @@ class SecretFiles:
         self._directory = directory
 
     def write(self, container: str, contents: Mapping[str, bytes], owners: Mapping[str, int], first_id: int,
-              modes: Mapping[str, int] = _NO_OTHERS) -> Path:  # fmt: skip
+              modes: Mapping[str, int] = _NO_MODES) -> Path:  # fmt: skip
         """Return the folder with these files; each belongs to its owner, a host id, and only the owner can read it
         unless `modes` says more. Raises MountError, OSError."""
         self._ensure_mounted()
-        folder = self._directory / container
-        folder.mkdir(mode=0o755)
-        folder.chmod(0o755)  # whatever the agent's umask is
-        os.chown(folder, first_id, first_id)
+        directory = self._directory / container
+        directory.mkdir(mode=0o755)
+        directory.chmod(0o755)  # whatever the agent's umask is
+        os.chown(directory, first_id, first_id)
         for name, content in contents.items():
-            with held(os.open(folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)) as descriptor:
+            with closing_fd(
+                os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
+            ) as descriptor:
                 os.write(descriptor, content)
                 os.fchown(descriptor, owners[name], owners[name])
                 os.fchmod(descriptor, modes.get(name, MODE))
-        return folder
+        return directory
 
     def discard(self, container: str) -> None:
         if os.path.lexists(f"{self._directory}/{container}"):
@@ -46,10 +48,10 @@ class SecretFiles:
 
     def keep_only(self, containers: Iterable[str]) -> None:
         """After a restart: forget the files of all others."""
-        kept = set(containers)
-        for folder in self._directory.glob("*"):
-            if folder.name not in kept:
-                self.discard(folder.name)
+        retained = set(containers)
+        for directory in self._directory.glob("*"):
+            if directory.name not in retained:
+                self.discard(directory.name)
 
     def close(self) -> None:
         self.keep_only(())

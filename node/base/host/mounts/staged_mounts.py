@@ -17,11 +17,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import host_files, mount_calls
 from node.base.host.mounts.idmap import IdMapping, IdMaps, MountError
 from node.base.host.mounts.mount_points import make_mount_points
-from node.base.host.mounts.volumes import VolumeRoot, open_file, open_folder
+from node.base.host.mounts.volumes import VolumeRoot, open_directory, open_file
 
 SCRATCH_OPTIONS = "loop,nosuid,nodev,noatime,noinit_itable"
 
@@ -38,96 +38,98 @@ class StagedMounts:
         container: str,
         root: VolumeRoot,
         owner: str,
-        folder: str,
+        directory: str,
         writable: bool,
         ids: IdMapping,
-        made_for: tuple[int, int] = (0, 0),
+        owner_ids: tuple[int, int] = (0, 0),
     ) -> Path:
         """Mount a folder of a root with its ids mapped to the container's. Raises VolumeError, MountError."""
-        with held(open_folder(root, owner, folder, made_for)) as descriptor:
-            return self._attach_volume(descriptor, root, self._place(container), writable, ids)
+        with closing_fd(open_directory(root, owner, directory, owner_ids)) as descriptor:
+            return self._attach_volume(descriptor, root, self._new_mount_point(container), writable, ids)
 
     def volume_file(
         self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping
     ) -> Path:
         """Likewise one file of a root."""
-        with held(open_file(root, owner, path)) as descriptor:
-            return self._attach_volume(descriptor, root, self._place(container, is_file=True), writable, ids)
+        with closing_fd(open_file(root, owner, path)) as descriptor:
+            return self._attach_volume(descriptor, root, self._new_mount_point(container, is_file=True), writable, ids)
 
-    def _attach_volume(self, descriptor: int, root: VolumeRoot, place: Path, writable: bool, ids: IdMapping) -> Path:
+    def _attach_volume(
+        self, descriptor: int, root: VolumeRoot, mount_point: Path, writable: bool, ids: IdMapping
+    ) -> Path:
         attributes = mount_calls.NOSUID | mount_calls.NODEV | (0 if writable else mount_calls.RDONLY)
         ids = ids.on_disk(root.first_id, root.last_id - root.first_id + 1)
-        self._maps.attach(descriptor, f"volume {root.name}", place, attributes, ids)
-        return place
+        self._maps.attach(descriptor, f"volume {root.name}", mount_point, attributes, ids)
+        return mount_point
 
     def memory(
-        self, container: str, size_bytes: int, below: Sequence[Path], owner: int, folders: Sequence[str]
+        self, container: str, size_bytes: int, lower: Sequence[Path], owner: int, directories: Sequence[str]
     ) -> Path:
         """Mount a new file system in memory over directories, topmost first, that stay as they are; everybody may write
         in it. `folders` are made in it. Raises MountError, OSError."""
-        place = self._place(container)
-        mount_calls.mount("tmpfs", place, f"size={size_bytes},mode=755")
-        upper, work = place / "upper", place / "work"
+        mount_point = self._new_mount_point(container)
+        mount_calls.mount("tmpfs", mount_point, f"size={size_bytes},mode=755")
+        upper, work = mount_point / "upper", mount_point / "work"
         work.mkdir()
         upper.mkdir()
         os.chown(upper, owner, owner)
         upper.chmod(0o1777)
-        make_mount_points(upper, below, folders, owner)
-        if not below:
+        make_mount_points(upper, lower, directories, owner)
+        if not lower:
             return upper
-        merged = self._place(container)
-        lowers = ":".join(map(str, below))
+        merged = self._new_mount_point(container)
+        lowers = ":".join(map(str, lower))
         mount_calls.mount("overlay", merged, f"lowerdir={lowers},upperdir={upper},workdir={work}")
         return merged
 
     def scratch(self, container: str, image: Path, size_bytes: int, owner: tuple[int, int]) -> Path:
         """Mount a new file system of this size, kept in a new file `image`. Raises MountError, OSError."""
-        place = self._place(container)
+        mount_point = self._new_mount_point(container)
         with image.open("xb") as file:
-            _stretch(file, size_bytes)
+            _resize(file, size_bytes)
         options = f"root_owner={owner[0]}:{owner[1]},nodiscard,lazy_itable_init=1"
         # Checksums of metadata are what lets the tables of inodes stay unwritten: 1.6 GiB of 100.
         features = "metadata_csum,^has_journal,^resize_inode"
         _run("mkfs.ext4", "-q", "-F", "-m", "0", "-O", features, "-E", options, str(image))
-        _run("mount", "-t", "ext4", "-o", SCRATCH_OPTIONS, str(image), str(place))
+        _run("mount", "-t", "ext4", "-o", SCRATCH_OPTIONS, str(image), str(mount_point))
         with suppress(OSError):
-            (place / "lost+found").rmdir()
-        return place
+            (mount_point / "lost+found").rmdir()
+        return mount_point
 
-    def read_only(self, container: str, folder: Path) -> Path:
+    def read_only(self, container: str, directory: Path) -> Path:
         """Mount a folder of the agent's own so that the container, even as its owner, only reads it; MountError."""
-        place = self._place(container)
-        with held(os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)) as descriptor:
+        mount_point = self._new_mount_point(container)
+        with closing_fd(os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)) as descriptor:
             attributes = mount_calls.RDONLY | mount_calls.NOSUID | mount_calls.NODEV
-            mount_calls.attach(descriptor, str(folder), place, attributes)
-            return place
+            mount_calls.attach(descriptor, str(directory), mount_point, attributes)
+            return mount_point
 
     def host_files(self, container: str, agent: Path, writable: Sequence[str], ids: IdMapping | None) -> Path:
         """Mount this host's own files, those in the folders `writable` to be written to; `ids`: of all others, where
         their file system can have any. Raises MountError."""
-        place = self._place(container)
-        host_files.attach(place, agent, writable, lambda *source: self._attach_as(ids, *source))
-        return place
+        mount_point = self._new_mount_point(container)
+        host_files.attach(mount_point, agent, writable, lambda *source: self._attach_as(ids, *source))
+        return mount_point
 
-    def _attach_as(self, ids: IdMapping | None, source: int, shown: str, target: Path, attributes: int) -> None:
+    def _attach_as(self, ids: IdMapping | None, source: int, label: str, target: Path, attributes: int) -> None:
         try:
             if ids is not None:
-                self._maps.attach(source, shown, target, attributes, ids)
+                self._maps.attach(source, label, target, attributes, ids)
                 return
         except MountError:  # NFS has none, nor have many others: theirs are nobody's
             pass
-        mount_calls.attach(source, shown, target, attributes)
+        mount_calls.attach(source, label, target, attributes)
 
     def release(self, container: str) -> None:
         """Unmount everything of a container; idempotent. Raises MountError."""
-        folder = self._directory / container
-        if not os.path.exists(folder):
+        directory = self._directory / container
+        if not os.path.exists(directory):
             return
-        for place in folder.glob("*"):
-            mount_calls.detach(place)
-            place.rmdir() if place.is_dir() else place.unlink()
+        for mount_point in directory.glob("*"):
+            mount_calls.detach(mount_point)
+            mount_point.rmdir() if mount_point.is_dir() else mount_point.unlink()
         with suppress(FileNotFoundError):
-            folder.rmdir()
+            directory.rmdir()
 
     def names(self) -> set[str]:
         return {path.name for path in self._directory.glob("*")}
@@ -139,17 +141,17 @@ class StagedMounts:
         with suppress(FileNotFoundError):
             self._directory.rmdir()
 
-    def _place(self, container: str, *, is_file: bool = False) -> Path:
-        folder = self._directory / container
-        folder.mkdir(mode=0o711, parents=True, exist_ok=True)
-        for each in (self._directory, folder):
+    def _new_mount_point(self, container: str, *, is_file: bool = False) -> Path:
+        directory = self._directory / container
+        directory.mkdir(mode=0o711, parents=True, exist_ok=True)
+        for each in (self._directory, directory):
             each.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
-        place = folder / str(len(list(folder.iterdir())))
-        place.touch(0o600, exist_ok=False) if is_file else place.mkdir(mode=0o700)
-        return place
+        mount_point = directory / str(len(list(directory.iterdir())))
+        mount_point.touch(0o600, exist_ok=False) if is_file else mount_point.mkdir(mode=0o700)
+        return mount_point
 
 
-def scratch_obstacle() -> str | None:
+def scratch_unavailable_reason() -> str | None:
     """What keeps this host from giving scratch space; None if nothing does."""
     if shutil.which("mkfs.ext4") is None:
         return "mkfs.ext4 is not installed (install the e2fsprogs package)"
@@ -158,7 +160,7 @@ def scratch_obstacle() -> str | None:
     return None
 
 
-def _stretch(file: BinaryIO, size_bytes: int) -> None:
+def _resize(file: BinaryIO, size_bytes: int) -> None:
     try:
         file.truncate(size_bytes)
     except OSError as error:
@@ -166,8 +168,8 @@ def _stretch(file: BinaryIO, size_bytes: int) -> None:
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
         raise MountError(
-            f"cannot create a file system: {command[0]} failed: {' '.join(done.stderr.split()) or done.returncode}"
+            f"cannot create a file system: {command[0]} failed: {' '.join(result.stderr.split()) or result.returncode}"
         )

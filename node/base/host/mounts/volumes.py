@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from node.base.errors import InvalidConfig
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.base.host.errors import HostError
 from node.base.host.mounts.mount_calls import open_beneath
 
@@ -58,28 +58,28 @@ class VolumeRoot(msgspec.Struct, frozen=True):
     """Which part of a folder's path names whose it is, from 1 on; 0: none."""
 
     @property
-    def is_parted(self) -> bool:
+    def is_per_owner(self) -> bool:
         """Whether everybody has only folders of their own."""
         return self.by_owner or bool(self.owner_at)
 
     @property
     def shares_homes(self) -> bool:
         """Whether it has everybody's homes, and only a folder's path can say whose it is."""
-        return self.name == HOMES and not self.is_parted and self.owners is None
+        return self.name == HOMES and not self.is_per_owner and self.owners is None
 
-    def own_folder(self, owner: str, folder: str) -> tuple[str, str]:
+    def split_owner_directory(self, owner: str, directory: str) -> tuple[str, str]:
         """Return an owner's own folder below it ("": the root is everybody's), and the rest of the way to this one."""
         if self.by_owner:
-            return owner, folder
-        parts = folder.split("/")
+            return owner, directory
+        parts = directory.split("/")
         if self.owner_at and parts[self.owner_at - 1 : self.owner_at] != [owner]:
             raise VolumeError(
-                f"Cannot use directory {folder or '.'} of volume {self.name}: component {self.owner_at} of the path "
+                f"Cannot use directory {directory or '.'} of volume {self.name}: component {self.owner_at} of the path "
                 f"must be {owner}."
             )
         return "/".join(parts[: self.owner_at]), "/".join(parts[self.owner_at :])
 
-    def obstacle(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Why this root can't be offered, in an operator's words; None if it can."""
         try:
             status = os.stat(self.path)
@@ -87,7 +87,7 @@ class VolumeRoot(msgspec.Struct, frozen=True):
             return f"{self.path}: {error.strerror}"
         if not stat.S_ISDIR(status.st_mode):
             return f"{self.path} is not a directory"
-        if self.writable and self.first_id == 0 and not (_closed(self.path) or _nosuid(self.path)):
+        if self.writable and self.first_id == 0 and not (_is_private(self.path) or _nosuid(self.path)):
             return (
                 f"containers could create setuid-root files that local users can run (run `chmod 0700 {self.path}`, "
                 "mount it nosuid, or give it separate ids with ids=FIRST-LAST)"
@@ -105,11 +105,11 @@ def _read_root(name: str, text: str) -> VolumeRoot:
     if not NAME.fullmatch(name):
         raise InvalidConfig(field, name, "Use a name of 1 to 32 lowercase letters, digits, underscores or hyphens.")
     path, _, rest = text.partition(":")
-    words = dict.fromkeys(("rw", "create", "by-owner"), False)
+    flags = dict.fromkeys(("rw", "create", "by-owner"), False)
     options: dict[str, str] = {}
     for option in rest.split(",") if rest else []:
         key, equals, value = option.partition("=")
-        if (key in words) == bool(equals) or (equals and key not in ("owners", "ids", "owner-at")):
+        if (key in flags) == bool(equals) or (equals and key not in ("owners", "ids", "owner-at")):
             raise InvalidConfig(field, text, EXPECTED)
         options[key] = value
     if not path.startswith("/") or ".." in path.split("/") or ("owners" in options and not all(_owners(options))):
@@ -136,7 +136,7 @@ def _read_ids(field: str, text: str) -> tuple[int, int]:
     return first, last
 
 
-def _closed(path: Path) -> bool:
+def _is_private(path: Path) -> bool:
     """Whether other users of the host can't pass this directory or one above it."""
     real = path.resolve()
     return any(not each.stat().st_mode & stat.S_IXOTH for each in (real, *real.parents))
@@ -146,30 +146,32 @@ def _nosuid(path: Path) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_NOSUID)
 
 
-def open_folder(root: VolumeRoot, owner: str, folder: str, made_for: tuple[int, int] = (0, 0)) -> int:
+def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: tuple[int, int] = (0, 0)) -> int:
     """A descriptor (O_PATH) of a folder below a root, made if it is missing and the root allows that; what is made
     belongs to this user and group inside.
 
     Raises VolumeError. The caller closes it.
     """
-    own_folder, rest = root.own_folder(owner, folder)
+    owner_directory, rest = root.split_owner_directory(owner, directory)
     try:
-        with held(os.open(root.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as top:
-            if not own_folder:
-                return _open_below(root, top, rest, made_for)
+        with closing_fd(os.open(root.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as base_fd:
+            if not owner_directory:
+                return _open_below(root, base_fd, rest, owner_ids)
             if root.create:
-                _make_all(root, top, own_folder, made_for)
+                _make_all(root, base_fd, owner_directory, owner_ids)
             # From here on the owner's folder is what no link leads out of.
-            with held(open_beneath(top, own_folder, follow=False)) as own:
-                return _open_below(root, own, rest, made_for)
+            with closing_fd(open_beneath(base_fd, owner_directory, follow=False)) as owner_fd:
+                return _open_below(root, owner_fd, rest, owner_ids)
     except OSError as error:
-        raise VolumeError(f"Cannot open directory {folder or '.'} of volume {root.name}: {_reason(error)}.") from None
+        raise VolumeError(
+            f"Cannot open directory {directory or '.'} of volume {root.name}: {_reason(error)}."
+        ) from None
 
 
 def open_file(root: VolumeRoot, owner: str, path: str) -> int:
     """A descriptor (O_PATH) of a plain file below a root, and never of a link. Raises VolumeError."""
-    folder, _, name = path.rpartition("/")
-    with held(open_folder(root, owner, folder)) as parent:
+    directory, _, name = path.rpartition("/")
+    with closing_fd(open_directory(root, owner, directory)) as parent:
         try:
             file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except OSError as error:
@@ -180,34 +182,34 @@ def open_file(root: VolumeRoot, owner: str, path: str) -> int:
     return file
 
 
-def _open_below(root: VolumeRoot, top: int, folder: str, made_for: tuple[int, int]) -> int:
-    if folder and root.create:
-        _make_all(root, top, folder, made_for)
-    return open_beneath(top, folder or ".")
+def _open_below(root: VolumeRoot, base_fd: int, directory: str, owner_ids: tuple[int, int]) -> int:
+    if directory and root.create:
+        _make_all(root, base_fd, directory, owner_ids)
+    return open_beneath(base_fd, directory or ".")
 
 
-def _make_all(root: VolumeRoot, top: int, path: str, made_for: tuple[int, int]) -> None:
+def _make_all(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int]) -> None:
     parts = path.split("/")
     for depth in range(len(parts)):
-        _make(root, top, "/".join(parts[: depth + 1]), made_for)
+        _make(root, base_fd, "/".join(parts[: depth + 1]), owner_ids)
 
 
-def _make(root: VolumeRoot, top: int, path: str, made_for: tuple[int, int]) -> None:
+def _make(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int]) -> None:
     """Make one directory if it is missing."""
-    above, _, name = path.rpartition("/")
-    with held(open_beneath(top, above or ".")) as parent, suppress(FileExistsError):
+    parent_path, _, name = path.rpartition("/")
+    with closing_fd(open_beneath(base_fd, parent_path or ".")) as parent, suppress(FileExistsError):
         os.mkdir(name, 0o700, dir_fd=parent)
-        with held(open_beneath(parent, name, follow=False)) as made:
+        with closing_fd(open_beneath(parent, name, follow=False)) as created:
             # Only what is fresh from mkdir: something else may have been renamed to this place.
-            if os.fstat(made).st_uid == os.geteuid():
-                os.chown(f"/proc/self/fd/{made}", *(root.first_id + each for each in made_for))
+            if os.fstat(created).st_uid == os.geteuid():
+                os.chown(f"/proc/self/fd/{created}", *(root.first_id + each for each in owner_ids))
 
 
 def _reason(error: OSError) -> str:
-    words = {
+    messages = {
         errno.EXDEV: "a symlink points outside the volume",
         errno.ELOOP: "the path contains a symlink where none is allowed",
         errno.ENOENT: "it does not exist",
         errno.ENOTDIR: "it is not a directory",
     }
-    return words.get(error.errno or 0, error.strerror or str(error))
+    return messages.get(error.errno or 0, error.strerror or str(error))

@@ -48,8 +48,8 @@ class Finding:
     fix: str = ""
 
 
-def finding(name: str, state: str, good: object, severity: Severity, meaning: str, fix: str) -> Finding:
-    return Finding(name, Severity.OK, state) if good else Finding(name, severity, state, meaning, fix)
+def finding(name: str, state: str, passed: object, severity: Severity, meaning: str, fix: str) -> Finding:
+    return Finding(name, Severity.OK, state) if passed else Finding(name, severity, state, meaning, fix)
 
 
 def check_host(host: HostView) -> Iterator[Finding]:
@@ -59,13 +59,13 @@ def check_host(host: HostView) -> Iterator[Finding]:
     yield from _control_groups(host)
     yield from _confinement(host)
     yield _sub_ids(host)
-    yield from _conveniences(host)
+    yield from _optional_features(host)
     yield from _disk(host)
     yield from _memory(host)
     yield _crash_dumps(host)
 
 
-def worst(findings: Iterable[Finding]) -> Severity:
+def worst_severity(findings: Iterable[Finding]) -> Severity:
     order = list(Severity)
     return max((each.severity for each in findings), key=order.index, default=Severity.OK)
 
@@ -78,22 +78,22 @@ def _programs(host: HostView) -> Iterator[Finding]:
     )
     yield finding("root", state, host.is_root, Severity.ERROR, meaning, "start the agent as root")
     for program, fix in PROGRAMS.items():
-        there = host.has(program)
+        present = host.has_program(program)
         yield finding(
-            program, _there(there), there, Severity.ERROR, "containers cannot start without this program", fix
+            program, _presence(present), present, Severity.ERROR, "containers cannot start without this program", fix
         )
     compiler, fix = host.can_compile(), "apt-get install gcc libc6-dev"
     meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
-    yield finding("C compiler", _there(compiler), compiler, Severity.ERROR, meaning, fix)
-    if host.has("lxc-execute"):
+    yield finding("C compiler", _presence(compiler), compiler, Severity.ERROR, meaning, fix)
+    if host.has_program("lxc-execute"):
         yield _lxc(host)
 
 
 def _lxc(host: HostView) -> Finding:
     version = host.lxc_version()
-    obstacle = lxc_release.obstacle(version, v1=_layout(host)[0].startswith("v1"))
-    problem, _, fix = (obstacle or "").partition("; ")
-    return finding("LXC", version or "unknown", obstacle is None, Severity.ERROR, problem, fix)
+    error = lxc_release.incompatibility(version, v1=_layout(host)[0].startswith("v1"))
+    problem, _, fix = (error or "").partition("; ")
+    return finding("LXC", version or "unknown", error is None, Severity.ERROR, problem, fix)
 
 
 def _kernel(host: HostView) -> Iterator[Finding]:
@@ -105,13 +105,13 @@ def _kernel(host: HostView) -> Iterator[Finding]:
         ("user namespaces", "/proc/self/ns/user", "use a kernel with CONFIG_USER_NS"),
         ("seccomp filters", "/proc/sys/kernel/seccomp/actions_avail", "use a kernel with CONFIG_SECCOMP_FILTER"),
     ):
-        there = host.exists(path)
-        yield finding(name, _there(there), there, Severity.ERROR, "containers cannot be isolated", fix)
-    known = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
-    overlay = known or host.has_module("overlay")
+        present = host.exists(path)
+        yield finding(name, _presence(present), present, Severity.ERROR, "containers cannot be isolated", fix)
+    registered = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
+    overlay = registered or host.has_module("overlay")
     meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
-    yield finding("overlay file system", _there(overlay), overlay, Severity.ERROR, meaning, fix)
+    yield finding("overlay file system", _presence(overlay), overlay, Severity.ERROR, meaning, fix)
     if overlay:
         layers = _layers(host)
         yield layers
@@ -128,20 +128,20 @@ def _directory_changes(host: HostView) -> Finding:
 
 def _layers(host: HostView) -> Finding:
     """Whether images can be shown to containers where the agent keeps them."""
-    name, where = "image layers", host.data_directory
-    if obstacle := host.layers_obstacle(idmapped=False):
-        meaning = f"containers cannot start with their files in {where}"
+    name, data_directory = "image layers", host.data_directory
+    if error := host.overlay_error(idmapped=False):
+        meaning = f"containers cannot start with their files in {data_directory}"
         return Finding(
             name,
             Severity.ERROR,
-            obstacle,
+            error,
             meaning,
             "mount ext4, xfs or btrfs there, or set node.data_dir (and host.socket) in agent.toml",
         )
-    obstacle = host.layers_obstacle(idmapped=True)
+    error = host.overlay_error(idmapped=True)
     meaning = "images are copied for each owner, which uses more disk space and delays first starts by seconds"
-    fix = f"install Linux 5.19 or newer, and put {where} on ext4, xfs or btrfs"
-    return finding(name, obstacle or "shared by all owners", obstacle is None, Severity.WARNING, meaning, fix)
+    fix = f"install Linux 5.19 or newer, and put {data_directory} on ext4, xfs or btrfs"
+    return finding(name, error or "shared by all owners", error is None, Severity.WARNING, meaning, fix)
 
 
 def _control_groups(host: HostView) -> Iterator[Finding]:
@@ -149,19 +149,21 @@ def _control_groups(host: HostView) -> Iterator[Finding]:
     fix = "mount -t cgroup2 none /sys/fs/cgroup"
     yield finding("cgroup layout", layout, layout != "none", Severity.ERROR, "limits cannot be enforced", fix)
     for name in (*CONTROLLERS, *MORE_CONTROLLERS):
-        there = name in controllers
+        present = name in controllers
         severity = Severity.ERROR if name in CONTROLLERS else Severity.NOTE
         meaning = "limits of this kind cannot be enforced" + (
             "" if name in CONTROLLERS else ", so jobs that request them are rejected"
         )
-        yield finding(f"cgroup {name}", _there(there), there, severity, meaning, _how_to_have(host, name, layout))
+        yield finding(
+            f"cgroup {name}", _presence(present), present, severity, meaning, _controller_fix(host, name, layout)
+        )
 
 
-def _how_to_have(host: HostView, name: str, layout: str) -> str:
+def _controller_fix(host: HostView, name: str, layout: str) -> str:
     if layout == "v2":
         return f"remove cgroup_disable={name} from the kernel command line, or use a kernel that has this controller"
-    apart = ":cpu:" in (host.text("/proc/self/cgroup") or "")
-    if name == "cpu" and apart and host.exists("/sys/fs/cgroup/cpu,cpuacct"):
+    mounted_separately = ":cpu:" in (host.text("/proc/self/cgroup") or "")
+    if name == "cpu" and mounted_separately and host.exists("/sys/fs/cgroup/cpu,cpuacct"):
         # A container's systemd could not mount the two together, and has left links that LXC does not follow.
         return (
             "(cd /sys/fs/cgroup && mount -o remount,rw . && rm cpu cpuacct && mkdir cpu cpuacct"
@@ -178,9 +180,9 @@ def _layout(host: HostView) -> tuple[str, set[str]]:
     names = {"memory", "cpu", "pids", "cpuset", "hugetlb", "blkio"}
     controllers = {name for name in names if host.exists(f"/sys/fs/cgroup/{name}/tasks")}
     controllers |= {"io"} if "blkio" in controllers else set()
-    beside = " and v2" if host.exists("/sys/fs/cgroup/unified") else ""
-    left_over = (host.text("/sys/fs/cgroup/unified/cgroup.controllers") or "").split()
-    return (f"v1{beside}" if controllers else "none"), controllers | set(left_over)
+    hybrid_suffix = " and v2" if host.exists("/sys/fs/cgroup/unified") else ""
+    v2_controllers = (host.text("/sys/fs/cgroup/unified/cgroup.controllers") or "").split()
+    return (f"v1{hybrid_suffix}" if controllers else "none"), controllers | set(v2_controllers)
 
 
 def _confinement(host: HostView) -> Iterator[Finding]:
@@ -193,9 +195,11 @@ def _confinement(host: HostView) -> Iterator[Finding]:
         fix = "add apparmor=1 security=apparmor to the kernel command line, and run apt-get install apparmor"
     yield finding("mandatory access control", state, state != "none", Severity.NOTE, meaning, fix)
     if apparmor:
-        there = host.has("apparmor_parser")
+        present = host.has_program("apparmor_parser")
         meaning = "the agent cannot load its profile, so AppArmor does not confine containers"
-        yield finding("apparmor_parser", _there(there), there, Severity.WARNING, meaning, "apt-get install apparmor")
+        yield finding(
+            "apparmor_parser", _presence(present), present, Severity.WARNING, meaning, "apt-get install apparmor"
+        )
     if selinux == "0":
         yield Finding(
             "SELinux mode",
@@ -209,10 +213,12 @@ def _confinement(host: HostView) -> Iterator[Finding]:
 def _sub_ids(host: HostView) -> Finding:
     """Not whether root has some: the agent writes maps by itself. But whether a local user has containers' ids."""
     overlapping = [
-        words[0]
+        fields[0]
         for path in ("/etc/subuid", "/etc/subgid")
         for line in (host.text(path) or "").splitlines()
-        if len(words := line.split(":")) == 3 and words[0] not in ("root", "0") and _overlaps(host, words[1], words[2])
+        if len(fields := line.split(":")) == 3
+        and fields[0] not in ("root", "0")
+        and _overlaps(host, fields[1], fields[2])
     ]
     names = ", ".join(sorted(set(overlapping)))
     meaning = f"{names} can use the ids of containers, and so access their files and processes"
@@ -230,28 +236,28 @@ def _overlaps(host: HostView, first: str, count: str) -> bool:
     return int(first) < host.first_user_id + CONTAINER_IDS and int(first) + int(count) > host.first_user_id
 
 
-def _conveniences(host: HostView) -> Iterator[Finding]:
-    for name, there, meaning, fix in (
+def _optional_features(host: HostView) -> Iterator[Finding]:
+    for name, present, meaning, fix in (
         (
             "nft",
-            host.has("nft"),
+            host.has_program("nft"),
             "ports cannot be published, and owners cannot be isolated from each other on the bridge",
             "apt-get install nftables",
         ),
         (
             "mkfs.ext4",
-            host.has("mkfs.ext4"),
+            host.has_program("mkfs.ext4"),
             "jobs that request scratch space are rejected",
             "apt-get install e2fsprogs",
         ),
     ):
-        yield finding(name, _there(there), there, Severity.WARNING, meaning, fix)
+        yield finding(name, _presence(present), present, Severity.WARNING, meaning, fix)
     loops = host.exists("/dev/loop-control")
     meaning = "jobs that request scratch space are rejected"
-    yield finding("loop devices", _there(loops), loops, Severity.WARNING, meaning, "modprobe loop")
+    yield finding("loop devices", _presence(loops), loops, Severity.WARNING, meaning, "modprobe loop")
     lxcfs = host.is_mount("/var/lib/lxcfs")
     meaning = "free and top show the host's memory inside containers (the JVM, Go and Node still detect their limits)"
-    fix = "systemctl enable --now lxcfs" if host.has("lxcfs") else "apt-get install lxcfs"
+    fix = "systemctl enable --now lxcfs" if host.has_program("lxcfs") else "apt-get install lxcfs"
     yield finding("lxcfs", "running" if lxcfs else "not running", lxcfs, Severity.NOTE, meaning, fix)
 
 
@@ -261,14 +267,14 @@ def _disk(host: HostView) -> Iterator[Finding]:
     state = f"{free / (1 << 30):.1f}G free for {host.data_directory}"
     fix = "free some space, or set node.data_dir (and host.socket) to a larger disk"
     yield finding("disk space", state, free >= DISK_FREE_BYTES_MIN, Severity.WARNING, meaning, fix)
-    files = host.free_files(host.data_directory)
+    files = host.free_inodes(host.data_directory)
     meaning = (
         "each image needs thousands of inodes and each container about twenty, so inodes can run out before space does"
     )
     state = "not counted" if files is None else f"{files} free for {host.data_directory}"
     enough = files is None or files >= FREE_FILES_MIN
     yield finding("inodes", state, enough, Severity.WARNING, meaning, fix)
-    closed = host.closed_parent(host.data_directory)
+    closed = host.untraversable_parent(host.data_directory)
     meaning = "container users are unprivileged on this host and must traverse this directory to reach their files"
     state = f"{closed} is not traversable" if closed else "traversable"
     fix = f"chmod o+x {closed}, or set node.data_dir (and host.socket) to another directory"
@@ -289,7 +295,7 @@ def _memory(host: HostView) -> Iterator[Finding]:
     pressure = host.exists("/proc/pressure/memory")
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
-        "pressure (PSI)", _there(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel command line"
+        "pressure (PSI)", _presence(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel command line"
     )
 
 
@@ -303,5 +309,5 @@ def _crash_dumps(host: HostView) -> Finding:
     return finding("kernel crash dumps", "ready" if loaded else "none", loaded, Severity.NOTE, meaning, fix)
 
 
-def _there(there: bool) -> str:
-    return "present" if there else "missing"
+def _presence(present: bool) -> str:
+    return "present" if present else "missing"

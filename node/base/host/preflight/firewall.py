@@ -22,15 +22,15 @@ pass the forward hook."""
 _TABLE = re.compile(r"^table (\w+) (\S+) \{[^\n]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
 _CHAIN = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
 _HOOK = re.compile(r"type filter hook (input|forward) [^\n]*policy (\w+);")
-_COUNTED = r"counter packets \d+ bytes \d+"
+_COUNTER = r"counter packets \d+ bytes \d+"
 _ACCEPTS = r"(?:accept|goto|jump|-[jg] )"
-_REST = re.compile(rf"(?:{_COUNTED} )?(?:drop|reject\b.*)")
+_DROP_ALL = re.compile(rf"(?:{_COUNTER} )?(?:drop|reject\b.*)")
 """A rule that lets nothing pass that came so far."""
-_LEADS = re.compile(r"\b(?:jump|goto) (\S+)")
-_AGENTS = "fofoca_"
+_JUMP = re.compile(r"\b(?:jump|goto) (\S+)")
+_AGENT_TABLE_PREFIX = "fofoca_"
 _LEGACY = "iptables-legacy"
 _FILTER = re.compile(r"^\*filter\n(.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
-_OF_DOCKER = "DOCKER-USER"
+_DOCKER_CHAIN = "DOCKER-USER"
 """There the agent adds its own rules (node/containers/network/docker.py)."""
 _HOOKS = {
     "input": "containers cannot send DNS queries to this host",
@@ -38,14 +38,14 @@ _HOOKS = {
 }
 _FORWARDED = "a service's published ports time out on this node unless one of its instances runs here"
 _ACCEPTS_FORWARDED = re.compile(
-    rf"{FORWARDED_MARK}|{_OF_DOCKER}"
-    rf"|^\s*ct status dnat(?: {_COUNTED})? accept|^-A \S+ -m conntrack --ctstate DNAT -j ACC",
+    rf"{FORWARDED_MARK}|{_DOCKER_CHAIN}"
+    rf"|^\s*ct status dnat(?: {_COUNTER})? accept|^-A \S+ -m conntrack --ctstate DNAT -j ACC",
     re.MULTILINE,
 )
-_NODES = "other nodes and remote users cannot reach this node's agent"
+_NODES_BLOCKED = "other nodes and remote users cannot reach this node's agent"
 
 
-class _Closed(NamedTuple):
+class _DenyChain(NamedTuple):
     """A chain that drops what no rule of its own, or of those that it leads to, lets through. `rules`: all these."""
 
     chain: str
@@ -54,18 +54,18 @@ class _Closed(NamedTuple):
 
 
 def check_firewall(host: HostView) -> Iterator[Finding]:
-    closed = [*_closed(host.ruleset()), *_closed_by_legacy(host.legacy_ruleset())]
+    closed = [*_deny_chains(host.ruleset()), *_legacy_deny_chains(host.legacy_ruleset())]
     for hook in _HOOKS:
         yield _containers(host, hook, [each for each in closed if each.hook == hook])
     if host.nodes_network:
-        others = [each.chain for each in closed if each.hook == "input" and not _lets_in(host, each)]
-        yield _nodes(host, others)
+        blocking = [each.chain for each in closed if each.hook == "input" and not _allows_nodes(host, each)]
+        yield _nodes_finding(host, blocking)
 
 
-def _containers(host: HostView, hook: str, closed: list[_Closed]) -> Finding:
+def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
     """Check one hook for the containers' traffic, and for published ports that are forwarded to other nodes."""
     name, bridge = f"firewall, {hook}", host.bridge
-    chains = [each.chain for each in closed if not _names(bridge, each)]
+    chains = [each.chain for each in closed if not _allows_bridge(bridge, each)]
     forwarding = [each.chain for each in closed if hook == "forward" and not _ACCEPTS_FORWARDED.search(each.rules)]
     fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, each) for each in forwarding)]
     fix = " && ".join(filter(None, fixes))
@@ -93,102 +93,104 @@ def _accept_forwarded(host: HostView, chain: str) -> str:
     return f"nft insert rule {chain} meta mark {FORWARDED_MARK} accept"
 
 
-def _nodes(host: HostView, chains: list[str]) -> Finding:
+def _nodes_finding(host: HostView, chains: list[str]) -> Finding:
     name, network = "firewall, nodes", host.nodes_network
     if not chains:
         return Finding(name, Severity.OK, f"open to {network}")
     state = f"{', '.join(chains)}: drops by default, with no rule for {network}"
-    return Finding(name, Severity.WARNING, state, _NODES, _fix(host, "nodes", chains))
+    return Finding(name, Severity.WARNING, state, _NODES_BLOCKED, _fix(host, "nodes", chains))
 
 
-def _fix(host: HostView, way: str, chains: list[str]) -> str:
+def _fix(host: HostView, traffic: str, chains: list[str]) -> str:
     """Return commands of the firewall's own program, which last; else rules that belong into its files, too."""
-    return " && ".join(dict.fromkeys(line for chain in chains for line in _rules(host, chain, way)))
+    return " && ".join(dict.fromkeys(line for chain in chains for line in _allow_commands(host, chain, traffic)))
 
 
-def _rules(host: HostView, chain: str, way: str) -> Iterator[str]:
+def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
     """Yield what lets a chain accept what comes from containers and goes to them, or what comes from other nodes.
 
     To the host itself containers' packets come no further than the agent's rules let them
     (node/containers/network/rules.py).
     """
-    bridge, nodes = host.bridge, way == "nodes"
+    bridge, nodes = host.bridge, traffic == "nodes"
     if chain.startswith("inet firewalld "):
         family = "ipv6" if ":" in host.nodes_network else "ipv4"
         rule = f'rule family="{family}" source address="{host.nodes_network}" accept'
-        yield f"firewall-cmd --permanent --add-rich-rule='{rule}'" if nodes else _zone(bridge)
+        yield f"firewall-cmd --permanent --add-rich-rule='{rule}'" if nodes else _firewalld_zone_command(bridge)
         yield "firewall-cmd --reload"
     elif chain.startswith("ip filter ") and _has_ufw(host):
         allow = {"input": f"in on {bridge}", "nodes": f"from {host.nodes_network}"}
-        ways = [allow[way]] if way in allow else [f"in on {bridge}", f"out on {bridge}"]
-        yield from (f"ufw {'route ' * (way == 'forward')}allow {each}" for each in ways)
+        matches = [allow[traffic]] if traffic in allow else [f"in on {bridge}", f"out on {bridge}"]
+        yield from (f"ufw {'route ' * (traffic == 'forward')}allow {each}" for each in matches)
     elif chain.startswith(_LEGACY):
-        ways = [f"-s {host.nodes_network}"] if nodes else [f"-i {bridge}", f"-o {bridge}"][: 1 + (way == "forward")]
-        yield from (f"{_LEGACY} -I {chain.split()[1]} {each} -j ACCEPT" for each in ways)
+        matches = (
+            [f"-s {host.nodes_network}"] if nodes else [f"-i {bridge}", f"-o {bridge}"][: 1 + (traffic == "forward")]
+        )
+        yield from (f"{_LEGACY} -I {chain.split()[1]} {each} -j ACCEPT" for each in matches)
     else:
         family = "ip6" if ":" in host.nodes_network else "ip"
-        ways = [f"{family} saddr {host.nodes_network}"] if nodes else [f"iifname {bridge}", f"oifname {bridge}"]
-        yield from (f"nft insert rule {chain} {each} accept" for each in ways[: 1 + (way == "forward")])
+        matches = [f"{family} saddr {host.nodes_network}"] if nodes else [f"iifname {bridge}", f"oifname {bridge}"]
+        yield from (f"nft insert rule {chain} {each} accept" for each in matches[: 1 + (traffic == "forward")])
 
 
-def _zone(bridge: str) -> str:
+def _firewalld_zone_command(bridge: str) -> str:
     """Write what gives containers' bridge a zone of its own in firewalld, open both ways."""
-    folder, ways = "/etc/firewalld", '<ingress-zone name="ANY"/><egress-zone name="fofoca"/>'
+    directory, zones = "/etc/firewalld", '<ingress-zone name="ANY"/><egress-zone name="fofoca"/>'
     zone = f'<zone target="ACCEPT"><interface name="{bridge}"/></zone>'
-    policy = f'<policy target="ACCEPT">{ways}</policy>'
-    return f"echo '{zone}' >{folder}/zones/fofoca.xml && echo '{policy}' >{folder}/policies/to-fofoca.xml"
+    policy = f'<policy target="ACCEPT">{zones}</policy>'
+    return f"echo '{zone}' >{directory}/zones/fofoca.xml && echo '{policy}' >{directory}/policies/to-fofoca.xml"
 
 
 def _has_ufw(host: HostView) -> bool:
-    return host.has("ufw") and "ENABLED=yes" in (host.text("/etc/ufw/ufw.conf") or "")
+    return host.has_program("ufw") and "ENABLED=yes" in (host.text("/etc/ufw/ufw.conf") or "")
 
 
-def _closed(ruleset: str) -> Iterator[_Closed]:
+def _deny_chains(ruleset: str) -> Iterator[_DenyChain]:
     for family, table, text in _TABLE.findall(ruleset):
-        if family not in ("ip", "inet") or table.startswith(_AGENTS):
+        if family not in ("ip", "inet") or table.startswith(_AGENT_TABLE_PREFIX):
             continue
         chains = dict(_CHAIN.findall(text))
         for name, rules in chains.items():
             hook = _HOOK.search(rules)
-            if hook and (hook[2] == "drop" or _REST.fullmatch(rules.splitlines()[-1].strip())):
-                yield _Closed(f"{family} {table} {name}", hook[1], _all_rules(name, chains))
+            if hook and (hook[2] == "drop" or _DROP_ALL.fullmatch(rules.splitlines()[-1].strip())):
+                yield _DenyChain(f"{family} {table} {name}", hook[1], _all_rules(name, chains))
 
 
 def _all_rules(name: str, chains: Mapping[str, str]) -> str:
     """Return the rules of a chain and of all that it may lead to."""
-    reached, ahead = dict[str, str](), [name]
-    while ahead:
-        if (chain := ahead.pop()) not in reached and chain in chains:
+    reached, pending = dict[str, str](), [name]
+    while pending:
+        if (chain := pending.pop()) not in reached and chain in chains:
             reached[chain] = chains[chain]
-            ahead += _LEADS.findall(chains[chain])
+            pending += _JUMP.findall(chains[chain])
     return "\n".join(reached.values()) + "\n" + " ".join(reached)
 
 
-def _closed_by_legacy(ruleset: str) -> Iterator[_Closed]:
+def _legacy_deny_chains(ruleset: str) -> Iterator[_DenyChain]:
     """Yield those of the chains that `iptables-legacy-save` prints."""
     for rules in _FILTER.findall(ruleset):
         for hook in ("input", "forward"):
             if f":{hook.upper()} DROP " in rules:
-                yield _Closed(f"{_LEGACY} {hook.upper()}", hook, rules)
+                yield _DenyChain(f"{_LEGACY} {hook.upper()}", hook, rules)
 
 
-def _names(bridge: str, closed: _Closed) -> bool:
+def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
     """Whether a rule lets containers of the bridge through."""
     if closed.chain.startswith(_LEGACY):
         # A rule for the bridge may be in a chain of its own that this one leads to.
         to_host = rf"^-A INPUT .*-i {bridge} |-i {bridge} .*--dport 53 "
         return re.search(to_host if closed.hook == "input" else f"-o {bridge} ", closed.rules, re.MULTILINE) is not None
     if closed.hook == "forward" and "firewalld" not in closed.chain:
-        return f'oifname "{bridge}"' in closed.rules or _OF_DOCKER in closed.rules
+        return f'oifname "{bridge}"' in closed.rules or _DOCKER_CHAIN in closed.rules
     return f'iifname "{bridge}"' in closed.rules
 
 
-def _lets_in(host: HostView, closed: _Closed) -> bool:
+def _allows_nodes(host: HostView, closed: _DenyChain) -> bool:
     """Whether a rule lets in what comes from other nodes: by their network, the link to it, or the port."""
     if re.search(rf"dport [^\n]*\b{host.nodes_port}\b[^\n]*{_ACCEPTS}", closed.rules):
         return True
-    if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTED})? {_ACCEPTS}', closed.rules):
+    if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTER})? {_ACCEPTS}', closed.rules):
         return True
     network = ip_network(host.nodes_network)
-    allowed = re.findall(rf"(?:saddr|-s) ([0-9a-f.:/]+)(?: {_COUNTED})? {_ACCEPTS}", closed.rules)
+    allowed = re.findall(rf"(?:saddr|-s) ([0-9a-f.:/]+)(?: {_COUNTER})? {_ACCEPTS}", closed.rules)
     return any(each.overlaps(network) and each.prefixlen <= network.prefixlen for each in map(ip_network, allowed))

@@ -14,16 +14,16 @@ WITHOUT_V1 = (7, 0)
 TIMEOUT_S = 10
 
 
-def installed(program: str = "lxc-execute") -> str:
+def installed_version(program: str = "lxc-execute") -> str:
     """Return what it says of itself, such as 5.0.2; "" where it says nothing."""
     try:
-        done = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        result = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
-def obstacle(version: str, *, v1: bool) -> str | None:
+def incompatibility(version: str, *, v1: bool) -> str | None:
     """Return what keeps this release from running containers; None if nothing does, or it is not known. `v1`: whether
     the host has controllers of cgroup v1."""
     match = re.match(r"(\d+)\.(\d+)", version)

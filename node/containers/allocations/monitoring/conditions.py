@@ -21,14 +21,14 @@ class Conditions:
     def __init__(self, post: Callable[[ContainerEvent], None], live: Callable[[AllocationId], bool]) -> None:
         self._post = post
         self._live = live
-        self._known: dict[AllocationId, Condition] = {}
+        self._conditions: dict[AllocationId, Condition] = {}
 
     def set(self, id: AllocationId, **changes: object) -> None:
         """Change parts of a container's condition, by the names of Condition."""
-        before = self._known.get(id, NO_CONDITION)
+        before = self._conditions.get(id, NO_CONDITION)
         after = msgspec.structs.replace(before, **changes)
         if after != before and self._live(id):
-            self._known[id] = after
+            self._conditions[id] = after
             self._post(ContainerCondition(id, after))
 
     def set_frozen(self, container: str, frozen: bool) -> None:
@@ -36,4 +36,4 @@ class Conditions:
 
     def forget(self, id: AllocationId) -> None:
         """It has ended."""
-        self._known.pop(id, None)
+        self._conditions.pop(id, None)

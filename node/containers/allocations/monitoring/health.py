@@ -21,60 +21,60 @@ from scheduler.executor.task_health import TaskHealth
 from scheduler.model.condition import HealthState
 from scheduler.model.spec.health import Health
 from scheduler.model.task import AllocationId
-from scheduler.services.instances import STEADY_S
+from scheduler.services.instances import WARM_UP_S
 
 CHECKS_AT_ONCE_MAX = 8
-FROZEN_LOOK_S = 1.0
-COMMAND_LOOK_S = 0.1
+FROZEN_POLL_S = 1.0
+COMMAND_POLL_S = 0.1
 LOOPBACK = "127.0.0.1"
 """Where containers are that share the network of their host."""
 
-Look = Callable[[Runtime, str, str, Health], Awaitable[str]]
+Probe = Callable[[Runtime, str, str, Health], Awaitable[str]]
 
 log = logs.get("health")
 
 
-def checks(features: frozenset[Feature], *, addressed: bool) -> str:
+def supported_checks(features: frozenset[Feature], *, addressed: bool) -> str:
     """Return which checks a node can make, as it advertises them. `addressed`: its containers have addresses."""
     kinds = ["command", "image"] if "enter" in features else []
     return ",".join([*kinds, *(["tcp"] if addressed or "network" not in features else [])])
 
 
 class HealthChecker:
-    def __init__(self, runtime: Runtime, conditions: Conditions, look: Look = probe) -> None:
+    def __init__(self, runtime: Runtime, conditions: Conditions, run_probe: Probe = probe) -> None:
         self._runtime = runtime
-        self._look = look
+        self._run_probe = run_probe
         self._conditions = conditions
-        self._at_once = trio.CapacityLimiter(CHECKS_AT_ONCE_MAX)
+        self._limiter = trio.CapacityLimiter(CHECKS_AT_ONCE_MAX)
 
     async def watch(self, id: AllocationId, health: Health, address: str) -> None:
         task = TaskHealth(health, trio.current_time())
-        self._tell(id, task)
+        self._report(id, task)
         while True:
             await trio.sleep_until(task.next_s)
             if self._runtime.is_frozen(str(id)):
-                await trio.sleep(FROZEN_LOOK_S)
+                await trio.sleep(FROZEN_POLL_S)
                 task.resume(trio.current_time())
                 continue
-            async with self._at_once:
-                began_s = trio.current_time()
-                failure = await self._look(self._runtime, str(id), address, health)
+            async with self._limiter:
+                started_s = trio.current_time()
+                failure = await self._run_probe(self._runtime, str(id), address, health)
             if self._runtime.is_frozen(str(id)):  # in the middle of the check, which says nothing then
                 continue
-            if task.on_result(began_s, trio.current_time(), failure):
-                self._tell(id, task)
+            if task.on_result(started_s, trio.current_time(), failure):
+                self._report(id, task)
 
     async def watch_start(self, id: AllocationId) -> None:
         """Have an instance without a check be starting until its command has been seen to last for a moment."""
         seen: set[int] = set()
-        while not seen & (there := self._runtime.command_processes(str(id))):
-            seen = there
-            await trio.sleep(STEADY_S if there else COMMAND_LOOK_S)
+        while not seen & (pids := self._runtime.command_processes(str(id))):
+            seen = pids
+            await trio.sleep(WARM_UP_S if pids else COMMAND_POLL_S)
         self._conditions.set(id, health=HealthState.NONE)
 
-    def _tell(self, id: AllocationId, task: TaskHealth) -> None:
+    def _report(self, id: AllocationId, task: TaskHealth) -> None:
         if task.state is HealthState.UNHEALTHY:
-            log.warning("unhealthy", allocation=str(id), why=task.why)
+            log.warning("unhealthy", allocation=str(id), why=task.reason)
         else:
             log.info(task.state.value, allocation=str(id))
-        self._conditions.set(id, health=task.state, why=task.why)
+        self._conditions.set(id, health=task.state, why=task.reason)

@@ -24,8 +24,8 @@ RANGE, INDEX = "range", "FOFOCA_TASK_INDEX"
 
 def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -> ContainerSpec:
     """Return what all tasks have in common, from the spec of one of them. It knows its range, for the next agent."""
-    own = _own_variables(allocation)
-    env = tuple((name, value) for name, value in first.env if name not in own)
+    task_variables = _task_variables(allocation)
+    env = tuple((name, value) for name, value in first.env if name not in task_variables)
     label = b64encode(msgspec.msgpack.encode(work)).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 
@@ -34,23 +34,23 @@ def range_of(common: ContainerSpec) -> TaskRange:
     return msgspec.msgpack.decode(b64decode(dict(common.labels)[RANGE]), type=TaskRange)
 
 
-def own_texts(allocation: Allocation, host: HostGrants) -> Iterator[str]:
+def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
     """Yield what a worker has to know of a task (node/containers/runtime/range_directory.py)."""
     yield f"n{allocation.id}"
-    for name, value in _own_variables(allocation).items():
+    for name, value in _task_variables(allocation).items():
         yield f"V{name}={value}"
     if (session := host.session(allocation)) is not None:
         yield from (f"i{session.stdin}", f"o{session.stdout}", f"e{session.stderr}", f"l{session.label}")
 
 
-def whole_spec(common: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
+def full_spec(common: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
     """Return the spec of a task that lasts."""
-    env = (*common.env, *_own_variables(allocation).items())
+    env = (*common.env, *_task_variables(allocation).items())
     session, labels = host.session(allocation), labels_of(allocation)
     return replace(common, name=str(allocation.id), env=env, session=session, labels=labels, within=within)
 
 
-def _own_variables(allocation: Allocation) -> dict[str, str]:
+def _task_variables(allocation: Allocation) -> dict[str, str]:
     spec, index = allocation.spec, str(allocation.id.index)
     if spec.script is None or spec.array is None:
         return {} if any(name == INDEX for name, _ in spec.env) else {INDEX: index}

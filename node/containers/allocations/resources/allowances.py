@@ -18,11 +18,11 @@ from node.base import logs
 from node.base.config.sections import FilesSection as FilesSettings
 from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
-from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
 from node.containers.runtime.spec import Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.formatting import format_size
-from scheduler.model.spec.files import OWN
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
 from scheduler.model.task import Allocation
 from scheduler.placement.requirements import PROCESSES
@@ -75,12 +75,12 @@ class Allowances(msgspec.Struct, frozen=True):
             shm_bytes=requested.shm_bytes,
         )
 
-    def check_free(self, wanted_bytes: int) -> None:
+    def check_free(self, requested_bytes: int) -> None:
         """Raise DiskFull unless this much is free where containers write, as far as can be told at their start."""
         disk = os.statvfs(self.disk)
-        if (free := disk.f_bavail * disk.f_frsize) < wanted_bytes:
+        if (free := disk.f_bavail * disk.f_frsize) < requested_bytes:
             raise DiskFull(
-                f"the node's disk has {format_size(free)} free, but the job requests {format_size(wanted_bytes)}"
+                f"the node's disk has {format_size(free)} free, but the job requests {format_size(requested_bytes)}"
             )
 
     def privileges(self, allocation: Allocation) -> Privileges:
@@ -88,18 +88,20 @@ class Allowances(msgspec.Struct, frozen=True):
         requested = allocation.spec.security
         if requested.seccomp and requested.seccomp not in self.seccomp:
             raise NotAllowed(f"this node has no seccomp filter named {requested.seccomp} (security.seccomp_directory)")
-        wanted = capabilities(requested)
-        if beyond := sorted(set(wanted) - self.capabilities):
+        requested_capabilities = capabilities(requested)
+        if forbidden := sorted(set(requested_capabilities) - self.capabilities):
             raise NotAllowed(
-                f"this node does not allow these capabilities: {', '.join(beyond)} (security.capabilities)"
+                f"this node does not allow these capabilities: {', '.join(forbidden)} (security.capabilities)"
             )
-        return Privileges(wanted, self.seccomp.get(requested.seccomp), requested.masked_paths, self.selinux_context)
+        return Privileges(
+            requested_capabilities, self.seccomp.get(requested.seccomp), requested.masked_paths, self.selinux_context
+        )
 
-    def labels(self, features: frozenset[Feature], *, room_for_own: bool = False) -> dict[str, str]:
+    def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:
         """Return what to advertise, lists parted by commas; a label with nothing in it is left out."""
-        hidden = OWN if self.own_by_settings and not room_for_own else ""
+        hidden = PERSONAL_VOLUMES_ROOT if self.own_by_settings and not has_user_volume_quota else ""
         roots = {name: root for name, root in self.volumes.items() if name != hidden and "volumes" in features}
-        able: dict[str, Iterator[str]] = {
+        supported: dict[str, Iterator[str]] = {
             "volumes": chain(roots, (SHARED_HOMES for root in roots.values() if root.shares_homes)),
             "volumes-writable": (name for name, root in roots.items() if root.writable),
             "files": _file_abilities(features),
@@ -108,7 +110,7 @@ class Allowances(msgspec.Struct, frozen=True):
             "security": _security_abilities(features),
             PROCESSES: iter(("stdin", "terminal", *features & {"groups", "sysctls", "systemd"})),
         }
-        return {label: text for label, names in able.items() if (text := ",".join(sorted(names)))}
+        return {label: text for label, names in supported.items() if (text := ",".join(sorted(names)))}
 
     def _root(self, name: str, owner: str, writable: bool) -> VolumeRoot:
         root = self.volumes.get(name)
@@ -120,21 +122,28 @@ class Allowances(msgspec.Struct, frozen=True):
 
 
 def read_allowances(
-    files: FilesSettings, security: SecuritySettings, disk: Path = Path("/"), own: Path | None = None
+    files: FilesSettings, security: SecuritySettings, disk: Path = Path("/"), user_volumes: Path | None = None
 ) -> Allowances:
     """Return what the configuration allows and the host has; a root that can't be offered now is left out and logged.
     Raises InvalidConfig for what an operator can't have meant. `own`: where users' own volumes lie."""
     roots = read_roots(files.volumes)
-    unasked = OWN not in roots and not files.own_volumes_bytes  # `fofoca settings` may give them room at any time
-    if own is not None:
-        own.mkdir(mode=0o700, exist_ok=True)
-        roots = {OWN: VolumeRoot(OWN, own, writable=True, create=True, by_owner=True), **roots}
+    unconfigured = (
+        PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
+    )  # `fofoca settings` may give them room at any time
+    if user_volumes is not None:
+        user_volumes.mkdir(mode=0o700, exist_ok=True)
+        roots = {
+            PERSONAL_VOLUMES_ROOT: VolumeRoot(
+                PERSONAL_VOLUMES_ROOT, user_volumes, writable=True, create=True, by_owner=True
+            ),
+            **roots,
+        }
     usable = {}
     for name, root in roots.items():
-        if (obstacle := root.obstacle()) is None:
+        if (reason := root.unavailable_reason()) is None:
             usable[name] = root
-        elif not (name == OWN and unasked):
-            log.warning("ignoring a configured volume", volume=name, why=obstacle)
+        elif not (name == PERSONAL_VOLUMES_ROOT and unconfigured):
+            log.warning("ignoring a configured volume", volume=name, why=reason)
     if security.selinux_context is not None and not SELINUX.exists():
         raise InvalidConfig(
             "security.selinux_context",
@@ -148,7 +157,7 @@ def read_allowances(
         security.selinux_context,
         files.root_bytes,
         disk,
-        own_by_settings=unasked,
+        own_by_settings=unconfigured,
     )
 
 
@@ -190,9 +199,9 @@ def _file_abilities(features: frozenset[Feature]) -> Iterator[str]:
         yield "read-only-root"
     if "shm" in features:
         yield "shm-size"
-    if "scratch" in features and scratch_obstacle() is None:
+    if "scratch" in features and scratch_unavailable_reason() is None:
         yield "scratch"
-    if "root_bytes" in features and scratch_obstacle() is None:
+    if "root_bytes" in features and scratch_unavailable_reason() is None:
         yield "root-size"
 
 

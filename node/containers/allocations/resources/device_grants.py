@@ -13,11 +13,11 @@ from pathlib import Path
 import trio
 
 from node.base.host.devices.cdi import Edits
-from node.base.host.devices.device_instances import GPU, Instance, InstancePool, Instances
+from node.base.host.devices.device_instances import GPU, DeviceInstance, DevicePool, Instances
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.resources import Resources
 
-MAKERS = {
+VENDOR_VARIABLES = {
     "nvidia": ("CUDA_VISIBLE_DEVICES",),
     "amd": ("ROCR_VISIBLE_DEVICES",),
     "intel": ("ZE_AFFINITY_MASK",),
@@ -28,9 +28,9 @@ LIBRARY_PATH = "LD_LIBRARY_PATH"
 
 
 class DeviceGrants:
-    def __init__(self, pool: InstancePool, features: frozenset[Feature]) -> None:
+    def __init__(self, pool: DevicePool, features: frozenset[Feature]) -> None:
         self._pool = pool
-        self._parted = "devices" in features
+        self._isolated = "devices" in features
         """Whether containers only see their own devices. Otherwise they see all of the host's, and variables name their
         own.
         """
@@ -38,37 +38,41 @@ class DeviceGrants:
 
     async def add(self, spec: ContainerSpec, request: Resources, *, all_gpus: bool = False) -> ContainerSpec:
         """Return the spec with its own devices, which nobody else has until they are given back. Raises HostError."""
-        wanted = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
-        if not any(wanted.get(name) for name in self._pool.instances):
+        requested = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
+        if not any(requested.get(name) for name in self._pool.instances):
             return spec
         async with self._lock:
-            own = await trio.to_thread.run_sync(self._pool.take, spec.name, wanted)
-        edits = sum((each.edits for instances in own.values() for each in instances), Edits())
-        told = {**dict(spec.env), **dict(edits.env), **self._told(own, "SLURM_JOB_ID" in dict(spec.env))}
-        if not self._parted:
-            return replace(spec, env=tuple(told.items()))
+            assigned = await trio.to_thread.run_sync(self._pool.acquire, spec.name, requested)
+        edits = sum((each.edits for instances in assigned.values() for each in instances), Edits())
+        env = {
+            **dict(spec.env),
+            **dict(edits.env),
+            **self._device_variables(assigned, "SLURM_JOB_ID" in dict(spec.env)),
+        }
+        if not self._isolated:
+            return replace(spec, env=tuple(env.items()))
         files = edits.files
         if spec.host_folders is not None and spec.host_folders.system:
             files = tuple(each for each in files if each.target.startswith("/run/"))  # it has all others
-        elif folders := dict.fromkeys(str(Path(each.target).parent) for each in files if ".so" in each.target):
-            told[LIBRARY_PATH] = ":".join(filter(None, (told.get(LIBRARY_PATH), *folders)))
+        elif directories := dict.fromkeys(str(Path(each.target).parent) for each in files if ".so" in each.target):
+            env[LIBRARY_PATH] = ":".join(filter(None, (env.get(LIBRARY_PATH), *directories)))
         named = {each.path for each in spec.limits.devices}
         devices = (each for each in edits.devices if each.path not in named)
         limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
-        return replace(spec, limits=limits, env=tuple(told.items()), host_files=files)
+        return replace(spec, limits=limits, env=tuple(env.items()), host_files=files)
 
-    def _told(self, own: Mapping[str, Sequence[Instance]], of_slurm: bool) -> dict[str, str]:
+    def _device_variables(self, assigned: Mapping[str, Sequence[DeviceInstance]], is_slurm_job: bool) -> dict[str, str]:
         variables: dict[str, str] = {}
-        for name, instances in own.items():
-            places = ",".join(str(self._pool.place(name, each)) for each in instances)
-            variables[f"FOFOCA_{name.upper().translate(_NO_LETTERS)}"] = places
+        for name, instances in assigned.items():
+            indexes = ",".join(str(self._pool.index_of(name, each)) for each in instances)
+            variables[f"FOFOCA_{name.upper().translate(_PUNCTUATION_TO_UNDERSCORE)}"] = indexes
             if name != GPU:
                 continue
-            makers = next((maker for maker in MAKERS if maker in instances[0].source), "")
-            seen = ",".join(map(str, range(len(instances)))) if self._parted else places
-            variables |= dict.fromkeys(MAKERS[makers], seen)
-            if of_slurm:
-                variables |= {"SLURM_JOB_GPUS": places, "SLURM_GPUS_ON_NODE": str(len(instances))}
+            vendor = next((candidate for candidate in VENDOR_VARIABLES if candidate in instances[0].source), "")
+            visible = ",".join(map(str, range(len(instances)))) if self._isolated else indexes
+            variables |= dict.fromkeys(VENDOR_VARIABLES[vendor], visible)
+            if is_slurm_job:
+                variables |= {"SLURM_JOB_GPUS": indexes, "SLURM_GPUS_ON_NODE": str(len(instances))}
         return variables
 
     async def update(self, instances: Instances) -> None:
@@ -77,15 +81,15 @@ class DeviceGrants:
             # A resource that has vanished stays known, so that a task which needs it does not start without it.
             self._pool.instances = {**dict.fromkeys(self._pool.instances, ()), **instances}
 
-    async def give_back(self, name: str) -> None:
+    async def release(self, name: str) -> None:
         if name in self._pool.holders():
             async with self._lock:
-                await trio.to_thread.run_sync(self._pool.give_back, name)
+                await trio.to_thread.run_sync(self._pool.release, name)
 
     async def keep_only(self, names: Iterable[str]) -> None:
         """After a restart: devices of containers that are gone are given back."""
         for name in set(self._pool.holders()) - set(names):
-            await self.give_back(name)
+            await self.release(name)
 
 
-_NO_LETTERS = {ord(each): "_" for each in "./-"}
+_PUNCTUATION_TO_UNDERSCORE = {ord(each): "_" for each in "./-"}

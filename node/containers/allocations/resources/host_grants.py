@@ -16,14 +16,14 @@ import trio
 
 from node.base.config.host import HostSection
 from node.base.host.accounts import Accounts
-from node.base.host.public_programs import PROGRAMS_FOLDER
+from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.slurm_variables import default_output, file_values
-from node.containers.runtime.launcher import AGENT_FOLDER
+from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Session
 from scheduler.model.spec.networking import HOST_NETWORK
-from scheduler.model.spec.script import Script, file_name
+from scheduler.model.spec.script import Script, expand_file_pattern
 from scheduler.model.spec.user import HOST, HOST_IMAGE
 from scheduler.model.task import Allocation
 
@@ -52,8 +52,8 @@ class HostGrants(msgspec.Struct, frozen=True):
             if system:
                 raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
             return replace(spec, script=text) if text else spec
-        if not self.accounts.was_same(user):
-            await trio.to_thread.run_sync(self.accounts.check_same, user)
+        if not self.accounts.is_recently_verified(user):
+            await trio.to_thread.run_sync(self.accounts.verify, user)
         if system and not self.settings.files:
             raise NotAllowed("this node does not allow jobs to use the host's file system (host.files)")
         network = allocation.spec.network == HOST_NETWORK
@@ -82,20 +82,20 @@ class HostGrants(msgspec.Struct, frozen=True):
             variables |= {"SLURM_JOB_START_TIME": str(start_s), "SLURM_JOB_END_TIME": str(start_s + int(limit_s))}
         if not self.agent:
             return tuple(variables.items())
-        path = f"{AGENT_FOLDER}/{PROGRAMS_FOLDER}{os.pathsep}{variables.get('PATH', '')}"
-        return tuple({**variables, "PATH": path, "FOFOCA_API": f"unix://{AGENT_FOLDER}/api.sock"}.items())
+        path = f"{AGENT_DIRECTORY}/{PROGRAMS_DIRECTORY}{os.pathsep}{variables.get('PATH', '')}"
+        return tuple({**variables, "PATH": path, "FOFOCA_API": f"unix://{AGENT_DIRECTORY}/api.sock"}.items())
 
     def session(self, allocation: Allocation) -> Session | None:
         """Return a task's user of this host with its files; None for one without."""
         user, script = allocation.spec.user, allocation.spec.script or Script()
         if user is None:
             return None
-        folder, values = script.directory or user.home, file_values(allocation, self.node)
+        directory, values = script.directory or user.home, file_values(allocation, self.node)
 
         def path(pattern: str) -> str:
-            return os.path.join(folder, file_name(pattern, values)) if pattern else ""
+            return os.path.join(directory, expand_file_pattern(pattern, values)) if pattern else ""
 
-        output = script.stdout or (default_output(allocation) if script.is_written else script.stderr)
+        output = script.stdout or (default_output(allocation) if script.has_text else script.stderr)
         if not runs_script(allocation):
             script, output = Script(umask=script.umask), ""
         return Session(
@@ -113,11 +113,11 @@ class HostGrants(msgspec.Struct, frozen=True):
     def labels(self, features: frozenset[Feature]) -> dict[str, str]:
         """Return what to advertise, a list parted by commas."""
         users = "session" in features and self.settings.users != ()
-        able = {
+        supported = {
             "files": users and self.settings.files,
             "network": users and self.settings.network,
             "scripts": "script" in features,
             "users": users,
         }
-        text = ",".join(name for name, offered in able.items() if offered)
+        text = ",".join(name for name, offered in supported.items() if offered)
         return {HOST: text} if text else {}

@@ -18,13 +18,13 @@ from node.base import logs
 from node.base.config.limit_syntax import parse_amount, parse_bounds, parse_rates
 from node.base.config.limits import LimitsSection as Settings
 from node.base.errors import InvalidConfig, NodeError
-from node.base.host.cgroups import DiskRate, HugePageLimit, MoreLimits
+from node.base.host.cgroups import DiskRate, ExtraLimits, HugePageLimit
 from node.base.host.devices.block_devices import scheduler, whole_disk
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.cores import cores_by_memory_node
-from node.containers.runtime.limits import FurtherLimits, hard_maximum
+from node.containers.runtime.limits import AdditionalLimits, hard_maximum
 from node.containers.runtime.spec import Feature
-from scheduler.model.spec.limits import RLIMITS, UNLIMITED, Limits, Rlimit, class_number, members
+from scheduler.model.spec.limits import RLIMITS, UNLIMITED, Limits, Rlimit, class_number, parse_cpu_list
 from scheduler.placement.requirements import (
     CORE,
     DEVICES,
@@ -54,19 +54,19 @@ class LimitPolicy(msgspec.Struct, frozen=True):
     rlimits: tuple[Rlimit, ...] = ()
     maxima: Mapping[str, int] = msgspec.field(default_factory=dict)
 
-    def limits(self, requested: Limits, features: frozenset[Feature]) -> FurtherLimits:
+    def limits(self, requested: Limits, features: frozenset[Feature]) -> AdditionalLimits:
         """Return what the container gets; cores that it is to own are not picked here. The operator's defaults go to
         runtimes that can hold them. Raises NotOffered."""
         named = {each.name for each in requested.rlimits}
-        usual = self.rlimits if "rlimits" in features else ()
-        return FurtherLimits(
+        defaults = self.rlimits if "rlimits" in features else ()
+        return AdditionalLimits(
             groups=self._groups(requested, self.rates if "limits" in features else {}),
             devices=tuple(self._device(name) for name in requested.devices),
-            rlimits=(*(each for each in usual if each.name not in named), *requested.rlimits),
+            rlimits=(*(each for each in defaults if each.name not in named), *requested.rlimits),
         )
 
-    def _groups(self, requested: Limits, rates: Mapping[str, int]) -> MoreLimits:
-        return MoreLimits(
+    def _groups(self, requested: Limits, rates: Mapping[str, int]) -> ExtraLimits:
+        return ExtraLimits(
             swap_bytes=requested.swap_bytes,
             memory_soft_bytes=requested.memory_soft_bytes,
             memory_high_bytes=requested.memory_high_bytes,
@@ -74,17 +74,17 @@ class LimitPolicy(msgspec.Struct, frozen=True):
             oom_group=requested.oom_group,
             cpu_weight=requested.cpu_weight,
             cpu_period_us=requested.cpu_period_us,
-            cores=members(requested.cores),
-            memory_nodes=members(requested.memory_nodes),
+            cores=parse_cpu_list(requested.cores),
+            memory_nodes=parse_cpu_list(requested.memory_nodes),
             disk_weight=requested.disk_weight,
             disks=tuple(self._rates(requested, rates)),
             huge_pages=tuple(HugePageLimit(each.page, each.bytes) for each in requested.huge_pages),
             net_class=class_number(requested.net_class),
         )
 
-    def _rates(self, requested: Limits, usual: Mapping[str, int]) -> Iterator[DiskRate]:
-        if usual and "" in self.disks and not any(not each.disk for each in requested.disks):
-            yield DiskRate(self.disks[""], **usual)
+    def _rates(self, requested: Limits, defaults: Mapping[str, int]) -> Iterator[DiskRate]:
+        if defaults and "" in self.disks and not any(not each.disk for each in requested.disks):
+            yield DiskRate(self.disks[""], **defaults)
         for each in requested.disks:
             if each.disk not in self.disks:
                 raise NotOffered(
@@ -99,18 +99,18 @@ class LimitPolicy(msgspec.Struct, frozen=True):
 
     def labels(self, abilities: frozenset[str]) -> dict[str, str]:
         """Return what to advertise beside what a runtime is able to; a label with nothing in it is left out."""
-        can = set(abilities)
+        supported = set(abilities)
         if "" not in self.disks:
-            can.discard("disk")
+            supported.discard("disk")
         if scheduler(self.disks.get("", "")) != "bfq":  # the file is there all the same, and does nothing
-            can.discard("disk-weight")
-        named = {LIMITS: can & ADVERTISED | {each for each in can if each.startswith("hugetlb-")}}
+            supported.discard("disk-weight")
+        named = {LIMITS: supported & ADVERTISED | {each for each in supported if each.startswith("hugetlb-")}}
         if "disk" in abilities:
             named[DISKS] = {name for name in self.disks if name}
         if "rlimits" in abilities:
             named[DEVICES] = set(self.devices)
         labels = {label: ",".join(sorted(names)) for label, names in named.items() if names}
-        return {**labels, **{f"{MAXIMUM}{name}": str(most) for name, most in self.maxima.items()}}
+        return {**labels, **{f"{MAXIMUM}{name}": str(maximum) for name, maximum in self.maxima.items()}}
 
 
 ADVERTISED = frozenset(
@@ -126,7 +126,7 @@ def read_policy(settings: Settings, data_directory: Path) -> LimitPolicy:
     maxima = {"swap": settings.swap_bytes_max, CORE: max(map(max, cores.values())), MEMORY_NODE: max(cores)}
     space = os.statvfs(data_directory)
     maxima[DISK] = space.f_blocks * space.f_frsize
-    maxima |= {name: most for name in RLIMITS if (most := _maximum(settings, name)) != UNLIMITED}
+    maxima |= {name: maximum for name in RLIMITS if (maximum := _maximum(settings, name)) != UNLIMITED}
     return LimitPolicy(
         disks=dict(_disks(settings, data_directory)),
         devices=dict(_devices(settings)),
@@ -137,11 +137,11 @@ def read_policy(settings: Settings, data_directory: Path) -> LimitPolicy:
 
 
 def _maximum(settings: Settings, name: str) -> int:
-    own = hard_maximum(name)
+    agent_limit = hard_maximum(name)
     if name not in settings.rlimits_max:
-        return own
+        return agent_limit
     requested = parse_amount(name, settings.rlimits_max[name], f"limits.rlimits_max.{name}")
-    return min((each for each in (own, requested) if each != UNLIMITED), default=UNLIMITED)
+    return min((each for each in (agent_limit, requested) if each != UNLIMITED), default=UNLIMITED)
 
 
 def _rlimit(name: str, text: str) -> Rlimit:
@@ -150,9 +150,9 @@ def _rlimit(name: str, text: str) -> Rlimit:
 
 
 def _disks(settings: Settings, data_directory: Path) -> Iterator[tuple[str, str]]:
-    own = whole_disk(data_directory)
-    if own is not None:
-        yield "", own
+    data_disk = whole_disk(data_directory)
+    if data_disk is not None:
+        yield "", data_disk
     for name, text in settings.disks.items():
         disk = whole_disk(Path(text)) if text.startswith("/") else None
         if disk is None:

@@ -16,9 +16,9 @@ from node.base import logs
 from node.base.host.devices.cores import CorePool
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.runtime.errors import ContainerError
-from node.containers.runtime.limits import FurtherLimits
+from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec, Feature
-from scheduler.model.spec.limits import Limits, members
+from scheduler.model.spec.limits import Limits, parse_cpu_list
 
 log = logs.get("limits")
 
@@ -60,9 +60,9 @@ class Limiter:
         async with self._lock:
             limits = self._limits(spec, requested)
             if requested.exclusive_cores:
-                limits = await self._own(spec.name, requested.exclusive_cores, limits)
+                limits = await self._with_exclusive_cores(spec.name, requested.exclusive_cores, limits)
             else:
-                limits = self._shared(limits, requested)
+                limits = self._with_shared_cores(limits, requested)
             return spec if limits == spec.limits else replace(spec, limits=limits)
 
     async def started(self, spec: ContainerSpec, requested: Limits) -> None:
@@ -72,15 +72,15 @@ class Limiter:
             return
         async with self._lock:
             self._running[spec.name] = _Running(spec, requested)
-            await self._spread((spec.name,))
+            await self._update_shared_cores((spec.name,))
 
     async def ended(self, name: str) -> None:
         """Nothing of it runs any more: its cores are everybody's again. Idempotent."""
         self._running.pop(name, None)
         if self._pool is not None and name in self._pool.holders():
             async with self._lock:
-                await trio.to_thread.run_sync(self._pool.give_back, name)
-                await self._spread(tuple(self._running))
+                await trio.to_thread.run_sync(self._pool.release, name)
+                await self._update_shared_cores(tuple(self._running))
 
     async def keep_only(self, names: Iterable[str]) -> None:
         """After a restart: cores of containers that are gone are given back."""
@@ -97,11 +97,11 @@ class Limiter:
                 raise NotOffered("it is not running")
             limits = self._limits(spec, requested)
             if requested.exclusive_cores:
-                kept = running.spec.limits.groups
-                groups = replace(limits.groups, cores=kept.cores, memory_nodes=kept.memory_nodes)
+                current = running.spec.limits.groups
+                groups = replace(limits.groups, cores=current.cores, memory_nodes=current.memory_nodes)
                 limits = replace(limits, groups=groups)
             else:
-                limits = self._shared(limits, requested)
+                limits = self._with_shared_cores(limits, requested)
             await self._apply(running, replace(spec, limits=limits))
             running.requested = requested
 
@@ -111,42 +111,42 @@ class Limiter:
 
     # --- inside; with the lock held
 
-    def _limits(self, spec: ContainerSpec, requested: Limits) -> FurtherLimits:
+    def _limits(self, spec: ContainerSpec, requested: Limits) -> AdditionalLimits:
         limits = self._policy.limits(requested, self._features)
         if not self._swaps:
             return limits
         swap_bytes = max(requested.swap_bytes, spec.memory_bytes)
         return replace(limits, groups=replace(limits.groups, swap_bytes=swap_bytes))
 
-    async def _own(self, name: str, count: int, limits: FurtherLimits) -> FurtherLimits:
+    async def _with_exclusive_cores(self, name: str, count: int, limits: AdditionalLimits) -> AdditionalLimits:
         if self._pool is None:
             raise NotOffered("this node has no cpuset controller")
-        wished = {core for each in self._running.values() for core in members(each.requested.cores)}
-        pinned = await trio.to_thread.run_sync(self._pool.take, name, count, wished)
-        await self._spread(tuple(self._running))
+        requested_cores = {core for each in self._running.values() for core in parse_cpu_list(each.requested.cores)}
+        pinned = await trio.to_thread.run_sync(self._pool.acquire, name, count, requested_cores)
+        await self._update_shared_cores(tuple(self._running))
         nodes = limits.groups.memory_nodes or pinned.memory_nodes
         return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
 
-    def _shared(self, limits: FurtherLimits, requested: Limits) -> FurtherLimits:
+    def _with_shared_cores(self, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
         """Leave out the cores that other containers own. Raises NotOffered if none is left."""
         shared = self._pool.shared() if self._pool is not None else ()
-        wished = members(requested.cores)
-        if not shared and wished == limits.groups.cores:
+        requested_cores = parse_cpu_list(requested.cores)
+        if not shared and requested_cores == limits.groups.cores:
             return limits
         if not shared:
-            return replace(limits, groups=replace(limits.groups, cores=wished))
-        cores = tuple(core for core in wished if core in shared) if wished else shared
+            return replace(limits, groups=replace(limits.groups, cores=requested_cores))
+        cores = tuple(core for core in requested_cores if core in shared) if requested_cores else shared
         if not cores:
             raise NotOffered(f"cores {requested.cores} are reserved exclusively for other tasks")
         return replace(limits, groups=replace(limits.groups, cores=cores))
 
-    async def _spread(self, names: tuple[str, ...]) -> None:
+    async def _update_shared_cores(self, names: tuple[str, ...]) -> None:
         """Spread the containers without cores of their own over the cores that none owns."""
         for name in names:
             running = self._running.get(name)
             if running is None or running.requested.exclusive_cores or self._pool is None:
                 continue
-            limits = self._shared(running.spec.limits, running.requested)
+            limits = self._with_shared_cores(running.spec.limits, running.requested)
             if limits == running.spec.limits:
                 continue
             try:

@@ -12,12 +12,12 @@ import trio
 
 from node.base.errors import Busy, NotFound
 from node.containers.runtime import session_holder
-from node.containers.runtime.session_holder import ANSWER, QUESTION, SOCKET_PATH
-from node.containers.runtime.spec import USUAL_UMASK
+from node.containers.runtime.session_holder import REQUEST, RESPONSE, SOCKET_PATH
+from node.containers.runtime.spec import DEFAULT_UMASK
 
 SIGNALS = ("HUP", "INT", "QUIT", "TERM", "USR1", "USR2", "KILL", "WINCH", "CONT", "STOP", "TSTP")
 IDLE_S = 60
-BEGIN = (
+HOLDER_BOOTSTRAP = (
     "import sys; sys.argv = sys.argv[1:]; sys.path.append(sys.argv[0].rpartition('/')[0]); "
     "import session_holder; session_holder.main()"
 )
@@ -39,13 +39,13 @@ class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
     idle_s: int = IDLE_S
 
 
-class Session(msgspec.Struct):
+class ExecSession(msgspec.Struct):
     """A held command, and whose it is."""
 
     user: str
     container: str
     idle_s: int
-    heard_s: float
+    last_active_s: float
 
     @property
     def about(self) -> str:
@@ -53,66 +53,66 @@ class Session(msgspec.Struct):
         return f"{self.idle_s} {self.container} {self.user}"
 
     @classmethod
-    def read(cls, about: str, now_s: float) -> Session:
-        idle_s, container, user = about.split(" ", 2)
+    def from_metadata(cls, metadata: str, now_s: float) -> ExecSession:
+        idle_s, container, user = metadata.split(" ", 2)
         return cls(user, container, int(idle_s), now_s)
 
 
-class Holders:
+class SessionHolders:
     """The processes that hold commands: one socket each, in a folder of this agent."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._path = folder
-        self._folder = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._path = directory
+        self._directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def close(self) -> None:
         """Give the folder back; the processes go on."""
-        os.close(self._folder)
+        os.close(self._directory_fd)
 
     def tokens(self) -> list[str]:
         """Return all that there are, dead ones too."""
         return [each.name for each in self._path.iterdir()]
 
-    async def start(self, token: str, words: Sequence[str], session: Session, request: ExecRequest) -> None:
+    async def start(self, token: str, command: Sequence[str], session: ExecSession, request: ExecRequest) -> None:
         """Start a command with nothing of ours: no variable, and no descriptor but its pipes or its terminal. Busy."""
         size = (request.rows, request.columns) if request.tty and not request.copy else (0, 0)
-        holder = [sys.executable, "-I", "-S", "-c", BEGIN, session_holder.__file__, str(self._path), token]
+        holder = [sys.executable, "-I", "-S", "-c", HOLDER_BOOTSTRAP, session_holder.__file__, str(self._path), token]
         try:
-            done = await trio.run_process(
-                [*holder, session.about, *map(str, size), f"{USUAL_UMASK:o}", *words],
+            result = await trio.run_process(
+                [*holder, session.about, *map(str, size), f"{DEFAULT_UMASK:o}", *command],
                 env={},
                 capture_stderr=True,
                 check=False,
             )
         except OSError as error:
             raise Busy(f"Cannot start a session: {error.strerror}.") from None
-        if done.returncode:
-            raise Busy(f"Cannot start a session: {done.stderr.decode(errors='replace').strip()[-200:]}")
+        if result.returncode:
+            raise Busy(f"Cannot start a session: {result.stderr.decode(errors='replace').strip()[-200:]}")
 
-    async def ask(
+    async def request(
         self, token: str, kind: bytes, first: int = 0, second: int = 0, wait_s: float = 0.0, data: bytes = b""
     ) -> tuple[int, bytes, bytes]:
         """Return a holder's answer: a number, and two texts. NotFound where there is none any more."""
         try:
-            async with await trio.open_unix_socket(SOCKET_PATH.format(self._folder, token)) as stream:
-                await stream.send_all(QUESTION.pack(kind, first, second, wait_s, len(data)) + data)
-                number, *lengths = ANSWER.unpack(await _received(stream, ANSWER.size))
-                texts = [await _received(stream, length) for length in lengths]
+            async with await trio.open_unix_socket(SOCKET_PATH.format(self._directory_fd, token)) as stream:
+                await stream.send_all(REQUEST.pack(kind, first, second, wait_s, len(data)) + data)
+                number, *lengths = RESPONSE.unpack(await _receive_exactly(stream, RESPONSE.size))
+                texts = [await _receive_exactly(stream, length) for length in lengths]
         except (OSError, trio.BrokenResourceError):
             raise NotFound("The session does not exist or has ended.") from None
         return number, texts[0], texts[1]
 
-    def forget(self, token: str) -> None:
+    def remove_socket(self, token: str) -> None:
         """Remove what a dead one left."""
         (self._path / token).unlink(missing_ok=True)
 
 
-async def _received(stream: trio.SocketStream, length: int) -> bytes:
+async def _receive_exactly(stream: trio.SocketStream, length: int) -> bytes:
     data = bytearray()
     while len(data) < length:
-        piece = await stream.receive_some(length - len(data))
-        if not piece:
+        chunk = await stream.receive_some(length - len(data))
+        if not chunk:
             raise trio.BrokenResourceError
-        data += piece
+        data += chunk
     return bytes(data)

@@ -16,26 +16,26 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.aligned_sleep import rest
+from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import Busy, CallerError, InvalidValue, NotFound
 from node.base.keyed_locks import KeyedLocks
 from node.base.security.tokens import ID_BYTES
 from node.containers.allocations.freezer import Freezer
-from node.containers.allocations.sessions.exec_process import IDLE_S, SIGNALS, ExecRequest, Holders, Session
+from node.containers.allocations.sessions.exec_process import IDLE_S, SIGNALS, ExecRequest, ExecSession, SessionHolders
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
-from node.containers.runtime.protocol import Whom
+from node.containers.runtime.protocol import SignalTarget
 from node.containers.runtime.runtime import Runtime
-from node.containers.runtime.session_holder import ABOUT, CONTROL, END, READ, RUNS, WRITE
+from node.containers.runtime.session_holder import CONTROL, END, METADATA, READ, RUNNING, WRITE
 
 ACCESS_LENGTH = 2 * ID_BYTES
 """A session's id begins with that of the access token that opened it, so that the next agent knows it too."""
-BY_NONE = "0" * ACCESS_LENGTH
+NO_ACCESS_TOKEN = "0" * ACCESS_LENGTH
 SESSIONS_MAX = 256
 PER_USER_MAX = 64
 INPUT_BYTES_MAX = 1 << 20
 IDLE_S_MAX = 86_400
 REAP_INTERVAL_S = 5.0
-WORDS_BYTES_MAX = 100_000
+ARGV_BYTES_MAX = 100_000
 SIZE_MAX = 10_000
 
 log = logs.get("sessions")
@@ -59,14 +59,14 @@ class ExecControl(msgspec.Struct, frozen=True, array_like=True):
 
 class ExecSessions:
     def __init__(
-        self, runtime: Runtime, folder: Path, freezer: Freezer, revoked: Callable[[str], bool] = lambda access: False
+        self, runtime: Runtime, directory: Path, freezer: Freezer, revoked: Callable[[str], bool] = lambda access: False
     ) -> None:
         """`folder`: for this agent's sessions, and those of the one before; `revoked`: whether an access token is."""
         self._runtime = runtime
         self._revoked = revoked
-        self._holders = Holders(folder)
+        self._holders = SessionHolders(directory)
         self.set_frozen = freezer.set_frozen
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, ExecSession] = {}
         self._recovered = trio.Event()
         self._signals = KeyedLocks()
 
@@ -76,11 +76,11 @@ class ExecSessions:
             await self._recover()
             self._recovered.set()
             while True:
-                await rest(REAP_INTERVAL_S)
+                await aligned_sleep(REAP_INTERVAL_S)
                 for token, session in list(self._sessions.items()):
-                    silent_s = trio.current_time() - session.heard_s
-                    if silent_s > session.idle_s or self._revoked(token[:ACCESS_LENGTH]):
-                        await self._end(token, session)
+                    inactive_s = trio.current_time() - session.last_active_s
+                    if inactive_s > session.idle_s or self._revoked(token[:ACCESS_LENGTH]):
+                        await self._terminate(token, session)
         finally:
             self._holders.close()  # a stand-in's agent ends, and its process goes on
 
@@ -89,27 +89,27 @@ class ExecSessions:
             if token in self._sessions:
                 continue
             try:
-                _, about, _ = await self._holders.ask(token, ABOUT)
-                self._sessions[token] = Session.read(about.decode(), trio.current_time())
+                _, about, _ = await self._holders.request(token, METADATA)
+                self._sessions[token] = ExecSession.from_metadata(about.decode(), trio.current_time())
             except (NotFound, ValueError):
-                self._holders.forget(token)
+                self._holders.remove_socket(token)
 
     async def open(self, user: str, container: str, request: ExecRequest, access: str = "") -> str:
         """Run something inside; return the session's id. InvalidValue, Busy, NotFound. `access`: see ACCESS_LENGTH."""
         check(request)
-        self._check_room(user)
+        self._check_limits(user)
         try:
-            entrance = self._runtime.entrance(container, tty=request.tty)
+            attach = self._runtime.attach_command(container, tty=request.tty)
         except UnknownContainerError as error:
             raise NotFound(str(error)) from None
         except ContainerError as error:
             raise CallerError(str(error)) from None
-        words = [*entrance.files, request.copy, request.path] if request.copy else [*entrance.command, *request.argv]
-        token = (access or BY_NONE) + secrets.token_hex(16)[ACCESS_LENGTH:]
-        session = Session(user, container, request.idle_s, trio.current_time())
+        arguments = [*attach.files, request.copy, request.path] if request.copy else [*attach.command, *request.argv]
+        token = (access or NO_ACCESS_TOKEN) + secrets.token_hex(16)[ACCESS_LENGTH:]
+        session = ExecSession(user, container, request.idle_s, trio.current_time())
         self._sessions[token] = session
         try:
-            await self._holders.start(token, words, session, request)
+            await self._holders.start(token, arguments, session, request)
         except BaseException:
             del self._sessions[token]
             raise
@@ -117,7 +117,7 @@ class ExecSessions:
         log.info("session opened", user=user, container=container, what=action, tty=request.tty)
         return token
 
-    def _check_room(self, user: str) -> None:
+    def _check_limits(self, user: str) -> None:
         if len(self._sessions) >= SESSIONS_MAX:
             raise Busy(
                 f"Cannot open a session: this node has reached its limit of {SESSIONS_MAX} sessions. Try again later."
@@ -130,15 +130,15 @@ class ExecSessions:
 
     async def write(self, user: str, token: str, offset: int, data: bytes, ended: bool) -> int:
         """Pass input on; return how much of the input has been taken in all. `ended`: nothing follows this piece."""
-        taken, _, _ = await self._ask(user, token, WRITE, offset, int(ended), data=data)
-        return taken
+        accepted, _, _ = await self._request(user, token, WRITE, offset, int(ended), data=data)
+        return accepted
 
-    async def read(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
+    async def from_metadata(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
         """Return what came after these offsets, as soon as there is something, or nothing after `wait_s`."""
-        code, out, err = await self._ask(user, token, READ, stdout, stderr, wait_s)
-        if code != RUNS and token in self._sessions:
+        code, out, err = await self._request(user, token, READ, stdout, stderr, wait_s)
+        if code != RUNNING and token in self._sessions:
             self._sessions[token].idle_s = min(IDLE_S, self._sessions[token].idle_s)
-        return ExecOutput(out, err, code if code != RUNS else None)
+        return ExecOutput(out, err, code if code != RUNNING else None)
 
     async def control(self, user: str, token: str, control: ExecControl) -> None:
         """Resize the terminal, send a signal to the command; InvalidValue."""
@@ -146,61 +146,64 @@ class ExecSessions:
             _check_size(control.rows, control.columns)
         if control.signal and control.signal not in SIGNALS:
             raise InvalidValue("signal", control.signal, f"Use one of these signals: {', '.join(SIGNALS)}.")
-        await self._ask(user, token, CONTROL, control.rows, control.columns, data=control.signal.encode())
+        await self._request(user, token, CONTROL, control.rows, control.columns, data=control.signal.encode())
 
     async def close(self, user: str, token: str) -> None:
         """End a session, and the command with it."""
-        await self._end(token, await self._session(user, token))
+        await self._terminate(token, await self._session(user, token))
 
-    async def _end(self, token: str, session: Session) -> None:
+    async def _terminate(self, token: str, session: ExecSession) -> None:
         self._sessions.pop(token, None)
         with suppress(NotFound):
-            await self._holders.ask(token, END)
+            await self._holders.request(token, END)
         log.info("session closed", user=session.user, container=session.container)
 
-    async def _ask(
+    async def _request(
         self, user: str, token: str, kind: bytes, first: int, second: int, wait_s: float = 0.0, data: bytes = b""
     ) -> tuple[int, bytes, bytes]:
         session = await self._session(user, token)
         try:
-            return await self._holders.ask(token, kind, first, second, wait_s, data)
+            return await self._holders.request(token, kind, first, second, wait_s, data)
         except NotFound:
             self._sessions.pop(token, None)
             raise
         finally:
-            session.heard_s = trio.current_time()
+            session.last_active_s = trio.current_time()
 
-    async def signal(self, containers: Sequence[str], name: str, whom: Whom) -> int:
+    async def signal(self, containers: Sequence[str], name: str, target: SignalTarget) -> int:
         """Send a signal into containers; return how many got it. Raises CallerError if none did."""
-        reached, why = 0, ""
+        reached, reason = 0, ""
         for container in containers:
             async with self._signals.acquire(container):
                 try:
-                    await self._runtime.signal(container, name, whom)
+                    await self._runtime.signal(container, name, target)
                     reached += 1
                 except ContainerError as error:
-                    why = str(error)
+                    reason = str(error)
         if containers and not reached:
-            raise CallerError(why)
+            raise CallerError(reason)
         return reached
 
-    async def _session(self, user: str, token: str) -> Session:
+    async def _session(self, user: str, token: str) -> ExecSession:
         await self._recovered.wait()
         session = self._sessions.get(token)
         if session is None or session.user != user:
             raise NotFound("The session does not exist or has ended.")
-        session.heard_s = trio.current_time()
+        session.last_active_s = trio.current_time()
         return session
 
 
 def check(request: ExecRequest) -> None:
     """Raise InvalidValue for what no container could run."""
-    words = (*request.argv, request.path)
-    if any("\0" in word for word in words) or sum(len(word.encode()) for word in words) > WORDS_BYTES_MAX:
+    arguments = (*request.argv, request.path)
+    if (
+        any("\0" in argument for argument in arguments)
+        or sum(len(argument.encode()) for argument in arguments) > ARGV_BYTES_MAX
+    ):
         raise InvalidValue(
             "argv",
             "",
-            f"The arguments must not contain NUL characters, and can have at most {WORDS_BYTES_MAX:,} bytes in total.",
+            f"The arguments must not contain NUL characters, and can have at most {ARGV_BYTES_MAX:,} bytes in total.",
         )
     if request.copy:
         if request.copy not in ("get", "put"):

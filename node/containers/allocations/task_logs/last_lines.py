@@ -17,20 +17,20 @@ ReadLog = Callable[[str, Stream, int, int], LogChunk]
 def last_lines(read: ReadLog, name: str) -> str:
     """Return the last lines of an ended container's errors, after those of its output where there is room left."""
     errors = _tail(read, name, "stderr", LINES_MAX)
-    room = LINES_MAX - len(errors)
-    return "\n".join([*(_tail(read, name, "stdout", room) if room else ()), *errors])
+    remaining = LINES_MAX - len(errors)
+    return "\n".join([*(_tail(read, name, "stdout", remaining) if remaining else ()), *errors])
 
 
 def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:
     size = read(name, stream, 0, 0).size
     offset, data = max(0, size - READ_BYTES), b""
-    while (piece := read(name, stream, offset, READ_BYTES)).data:
-        data, offset = data + piece.data, piece.offset + len(piece.data)
-    lines = map(_plain, data.decode(errors="replace").splitlines())
+    while (chunk := read(name, stream, offset, READ_BYTES)).data:
+        data, offset = data + chunk.data, chunk.offset + len(chunk.data)
+    lines = map(_sanitize, data.decode(errors="replace").splitlines())
     return [line for line in lines if line][-count:]
 
 
-def _plain(line: str) -> str:
+def _sanitize(line: str) -> str:
     text = CONTROL_SEQUENCE.sub("", line).replace("\t", " ").rstrip()
     text = "".join(each for each in text if each.isprintable())
     return text if len(text) <= LINE_LENGTH_MAX else text[: LINE_LENGTH_MAX - 3] + "..."

@@ -18,7 +18,7 @@ from node.base import logs
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime import log_times, steps
 from node.containers.runtime.errors import UnknownContainerError
-from node.containers.runtime.log_times import Note
+from node.containers.runtime.log_times import TimeMark
 from node.containers.runtime.protocol import STREAMS, LogChunk, Stream, Usage
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import TaskSteps
@@ -28,7 +28,7 @@ from scheduler.model.task import AllocationId
 log = logs.get("allocations")
 
 POLL_S = 0.1
-OWNER_WAIT_S, ONLOOKER_WAIT_S = 60.0, 10.0
+OWNER_WAIT_S, OTHER_READER_WAIT_S = 60.0, 10.0
 """How long a command waits for a reader that has stopped asking."""
 READERS_MAX = 16
 
@@ -49,7 +49,7 @@ class _Readers:
     def __init__(self) -> None:
         self._readers: list[_Reader] = []
 
-    def ask(self, offset: int, now_s: float, wait_s: float) -> _Reader:
+    def register(self, offset: int, now_s: float, wait_s: float) -> _Reader:
         """One asks from this offset on."""
         others = [each for each in self._readers if each.until_s > now_s and offset not in (each.confirmed, each.sent)]
         reader = _Reader(offset, offset, now_s + wait_s)
@@ -57,7 +57,7 @@ class _Readers:
         return reader
 
     @property
-    def least(self) -> int:
+    def min_confirmed(self) -> int:
         """The offset up to which all readers have the output."""
         return min(each.confirmed for each in self._readers)
 
@@ -77,7 +77,7 @@ class LogReader:
         self._running = running
         self._readers: dict[tuple[AllocationId, Stream], _Readers] = {}
 
-    async def read(
+    async def from_metadata(
         self, id: AllocationId, stream: Stream, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False
     ) -> tuple[LogChunk, bool]:
         """Return a piece and whether the container has ended and nothing follows; waits for new bytes if asked.
@@ -95,18 +95,18 @@ class LogReader:
                 return chunk, ended and chunk.offset + len(chunk.data) >= chunk.size
             await trio.sleep(POLL_S)
 
-    def start_of(self, id: AllocationId, stream: Stream, since_ms: int, lines: int | None) -> int:
+    def start_offset(self, id: AllocationId, stream: Stream, since_ms: int, lines: int | None) -> int:
         """Return the offset to read from: that of a time, or a later one for the last `lines` lines."""
-        folder = self._folder(id)
-        if not folder.is_dir():  # it never ran
+        directory = self._log_directory(id)
+        if not directory.is_dir():  # it never ran
             return 0
-        since = log_times.offset_since(folder, stream, since_ms) if since_ms else 0
-        return max(since, log_times.offset_of_last(folder, stream, lines)) if lines is not None else since
+        since = log_times.offset_since(directory, stream, since_ms) if since_ms else 0
+        return max(since, log_times.offset_of_last(directory, stream, lines)) if lines is not None else since
 
-    def notes(self, id: AllocationId, stream: Stream, start: int, end: int) -> list[Note]:
+    def time_marks(self, id: AllocationId, stream: Stream, start: int, end: int) -> list[TimeMark]:
         if start == end:
             return []
-        return log_times.notes_between(self._folder(id), stream, start, end)
+        return log_times.time_marks_between(self._log_directory(id), stream, start, end)
 
     def steps(self, ids: Sequence[AllocationId]) -> list[TaskSteps]:
         """Return the steps of containers, running or ended. Blocks."""
@@ -135,21 +135,23 @@ class LogReader:
             return None
         readers = self._readers.setdefault((id, stream), _Readers())
         now_s = trio.current_time()
-        reader = readers.ask(offset, now_s, OWNER_WAIT_S if spec.attached else ONLOOKER_WAIT_S)
+        reader = readers.register(offset, now_s, OWNER_WAIT_S if spec.attached else OTHER_READER_WAIT_S)
         try:
-            self._runtime.await_reader(str(id), stream, readers.least, readers.until_s - now_s)
+            self._runtime.await_reader(str(id), stream, readers.min_confirmed, readers.until_s - now_s)
         except UnknownContainerError:
             log.debug("output was read before the container was set up", container=str(id))
         except OSError as error:
             log.warning("cannot make a command wait for its reader", container=str(id), why=str(error))
         return reader
 
-    def _folder(self, id: AllocationId) -> Path:
+    def _log_directory(self, id: AllocationId) -> Path:
         name = str(id)
-        return self._output.folder(name) if self._output.has(name) else self._runtime.log_path(name, "stdout").parent
+        return (
+            self._output.directory_of(name) if self._output.has(name) else self._runtime.log_path(name, "stdout").parent
+        )
 
     def _read(self, name: str, stream: Stream, offset: int, limit: int) -> LogChunk:
         if not self._output.has(name):  # what is kept is whole, while the runtime's files go one by one
             with suppress(UnknownContainerError, FileNotFoundError):
                 return self._runtime.read_log(name, stream, offset, limit)
-        return self._output.read(name, stream, offset, limit)
+        return self._output.from_metadata(name, stream, offset, limit)

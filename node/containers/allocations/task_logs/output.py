@@ -27,7 +27,7 @@ from node.containers.runtime.logs import read_log
 from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import Step
-from scheduler.model.task import ATTEMPTS_KEPT, AllocationId
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId
 
 _UNFINISHED = ".new"
 _encode_steps = msgspec.msgpack.Encoder().encode
@@ -50,7 +50,7 @@ class OutputStore:
         self._bytes = sum(self._sizes.values())
 
     @staticmethod
-    def is_any(runtime: Runtime, name: str) -> bool:
+    def has_output(runtime: Runtime, name: str) -> bool:
         """Whether an ended container has written anything. Most have not, and need no thread."""
         try:
             wrote = any(runtime.read_log(name, stream, 0, 0).size for stream in STREAMS)
@@ -66,33 +66,33 @@ class OutputStore:
             unfinished = self._directory / f"{name}{_UNFINISHED}"
             unfinished.mkdir(mode=0o700)
             try:
-                size = runtime.link_logs(name, unfinished) + self._keep_steps(runtime.steps_path(name), unfinished)
+                size = runtime.link_logs(name, unfinished) + self._store_steps(runtime.steps_path(name), unfinished)
                 unfinished.rename(self._directory / name)
             except UnknownContainerError:
                 return
             finally:
                 _remove(unfinished)
-            self._count(name, size)
+            self._add_entry(name, size)
 
-    def take(self, name: str, folder: Path) -> None:
+    def move_in(self, name: str, directory_of: Path) -> None:
         """Keep a folder with nothing but the output of a task of a range, unless it was taken before; OSError."""
-        if not folder.exists():
+        if not directory_of.exists():
             return
         self.forget(name)
         with self._adopting:
-            if (folder / steps.STEPS).exists():
-                self._keep_steps(folder / steps.STEPS, folder)
-            size = _size(folder)
-            shutil.move(folder, self._directory / name)
-            self._count(name, size)
+            if (directory_of / steps.STEPS).exists():
+                self._store_steps(directory_of / steps.STEPS, directory_of)
+            size = _size(directory_of)
+            shutil.move(directory_of, self._directory / name)
+            self._add_entry(name, size)
 
-    def _count(self, name: str, size: int) -> None:
+    def _add_entry(self, name: str, size: int) -> None:
         self._sizes[name] = size
         self._bytes += size
         self._prune(name)
 
     @staticmethod
-    def _keep_steps(path: Path | None, target: Path) -> int:
+    def _store_steps(path: Path | None, target: Path) -> int:
         if path is None:
             return 0
         return (target / steps.STEPS).write_bytes(_encode_steps(steps.read(path)))
@@ -105,24 +105,24 @@ class OutputStore:
 
     def forget(self, name: str) -> None:
         """Another container of this name begins: its home's ledger is older than what the former one wrote."""
-        for kept in (name, *(f"{name}.{stream}" for stream in STREAMS)):
-            if kept in self._sizes:
+        for entry_name in (name, *(f"{name}.{stream}" for stream in STREAMS)):
+            if entry_name in self._sizes:
                 with self._adopting:
-                    self._bytes -= self._sizes.pop(kept, 0)
-                _remove(self._directory / kept)
+                    self._bytes -= self._sizes.pop(entry_name, 0)
+                _remove(self._directory / entry_name)
 
     def has(self, name: str) -> bool:
         return name in self._sizes
 
-    def folder(self, name: str) -> Path:
+    def directory_of(self, name: str) -> Path:
         return self._directory / name
 
-    def read(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
+    def from_metadata(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
         """Return a piece of a kept stream; an empty one where nothing was written or it is forgotten."""
         try:
             return read_log(self._directory / name, stream, offset, bytes_max)
         except FileNotFoundError:
-            return _read_old(self._directory / f"{name}.{stream}", offset, bytes_max)
+            return _read_legacy(self._directory / f"{name}.{stream}", offset, bytes_max)
 
     def _prune(self, newest: str) -> None:
         for name in self._surplus(newest):
@@ -131,9 +131,9 @@ class OutputStore:
 
     def _surplus(self, newest: str) -> Iterator[str]:
         id_ = AllocationId.parse(newest)
-        former = str(AllocationId(id_.job, id_.index, id_.attempt - ATTEMPTS_KEPT))
-        if former in self._sizes:
-            yield former
+        old_attempt = str(AllocationId(id_.job, id_.index, id_.attempt - ATTEMPT_HISTORY_MAX))
+        if old_attempt in self._sizes:
+            yield old_attempt
         while self._sizes and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
             yield next(iter(self._sizes))
 
@@ -149,7 +149,7 @@ def _remove(entry: Path) -> None:
         entry.unlink(missing_ok=True)
 
 
-def _read_old(path: Path, offset: int, bytes_max: int) -> LogChunk:
+def _read_legacy(path: Path, offset: int, bytes_max: int) -> LogChunk:
     try:
         with path.open("rb") as source:
             first, size = (int(word) for word in source.readline().split())

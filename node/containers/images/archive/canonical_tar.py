@@ -17,15 +17,15 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from node.base.host.durable_file import held
-from node.containers.images.archive.entries import Entry, Kind, shown
+from node.base.host.durable_file import closing_fd
+from node.containers.images.archive.entries import Entry, Kind, format_name
 from node.containers.images.errors import ImageError
 
 _BLOCK_BYTES = 512
 _CHUNK_BYTES = 256 * 1024
 END_MARK = bytes(2 * _BLOCK_BYTES)
 CONFIG_RECORD = b"FOFOCA.config"
-_CARRIER = Entry(b"pax", Kind.FILE, 0o644, 0, 0, 0)
+_PAX_HEADER_ENTRY = Entry(b"pax", Kind.FILE, 0o644, 0, 0, 0)
 
 
 class CanonicalTar:
@@ -56,13 +56,13 @@ class CanonicalTar:
 def entry_header(entry: Entry) -> bytes:
     path = entry.path + b"/" if entry.kind is Kind.DIRECTORY else entry.path
     block = _ustar(path, entry, b"%d" % entry.kind, entry.size_bytes)
-    records = _extended(entry, path)
+    records = _pax_records_for(entry, path)
     return extended_header(b"x", records) + block if records else block
 
 
 def extended_header(type_flag: bytes, records: dict[bytes, bytes]) -> bytes:
     text = b"".join(_pax_record(key, value) for key, value in sorted(records.items()))
-    return _ustar(_CARRIER.path, _CARRIER, type_flag, len(text)) + text + _padding(len(text))
+    return _ustar(_PAX_HEADER_ENTRY.path, _PAX_HEADER_ENTRY, type_flag, len(text)) + text + _padding(len(text))
 
 
 def _length(entry: Entry) -> int:
@@ -85,19 +85,21 @@ def _file_content(entry: Entry, on_disk: bytes, offset: int) -> Iterator[bytes]:
     try:
         file_fd = os.open(on_disk, os.O_RDONLY | os.O_NOFOLLOW)
     except OSError as error:
-        raise ImageError(f"The stored image is damaged: cannot open {shown(entry.path)}: {error.strerror}.") from error
-    with held(file_fd):
+        raise ImageError(
+            f"The stored image is damaged: cannot open {format_name(entry.path)}: {error.strerror}."
+        ) from error
+    with closing_fd(file_fd):
         if os.fstat(file_fd).st_size != entry.size_bytes:
-            raise ImageError(f"The stored image is damaged: the size of {shown(entry.path)} has changed.")
+            raise ImageError(f"The stored image is damaged: the size of {format_name(entry.path)} has changed.")
         while offset < entry.size_bytes:
             chunk = os.pread(file_fd, min(_CHUNK_BYTES, entry.size_bytes - offset), offset)
             if not chunk:
-                raise ImageError(f"The stored image is damaged: {shown(entry.path)} was truncated.")
+                raise ImageError(f"The stored image is damaged: {format_name(entry.path)} was truncated.")
             offset += len(chunk)
             yield chunk
 
 
-def _extended(entry: Entry, path: bytes) -> dict[bytes, bytes]:
+def _pax_records_for(entry: Entry, path: bytes) -> dict[bytes, bytes]:
     records = {}
     for key, text in ((b"path", path), (b"linkpath", entry.target)):
         if len(text) > 100:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Protocol
 
-from node.containers.images.archive.entries import Bounds
+from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.archive.tar_reader import ByteSource
 from node.containers.images.errors import ArchiveError
 
@@ -28,7 +28,7 @@ XZ_MEMORY_BYTES_MAX = 256 * 2**20
 ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """A frame, or one that is passed over, with which pzstd begins."""
 _INPUT_CHUNK_BYTES = 64 * 1024
-_DAMAGE = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
+_CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
 
 class _Decompressor(Protocol):
@@ -41,16 +41,16 @@ class _Decompressor(Protocol):
     def decompress(self, data: bytes, max_length: int = ..., /) -> bytes: ...
 
 
-class _Streams:
+class _ConcatenatedStreams:
     """Reads one or more compressed streams that follow each other, as xz and bzip2 allow."""
 
-    def __init__(self, packed: IO[bytes], make: Callable[[], _Decompressor]) -> None:
-        self._packed = packed
+    def __init__(self, compressed: IO[bytes], make: Callable[[], _Decompressor]) -> None:
+        self._compressed = compressed
         self._make = make
         self._decompressor = make()
         self._pending = b""
 
-    def read(self, size: int) -> bytes:
+    def from_metadata(self, size: int) -> bytes:
         pieces: list[bytes] = []
         while size > 0 and (piece := self._read_some(size)):
             pieces.append(piece)
@@ -60,12 +60,14 @@ class _Streams:
     def _read_some(self, size: int) -> bytes:
         while True:
             if self._decompressor.eof:
-                self._pending = (self._decompressor.unused_data or self._packed.read(_INPUT_CHUNK_BYTES)).lstrip(b"\0")
+                self._pending = (self._decompressor.unused_data or self._compressed.read(_INPUT_CHUNK_BYTES)).lstrip(
+                    b"\0"
+                )
                 if not self._pending:
                     return b""
                 self._decompressor = self._make()
             if self._decompressor.needs_input and not self._pending:
-                self._pending = self._packed.read(_INPUT_CHUNK_BYTES)
+                self._pending = self._compressed.read(_INPUT_CHUNK_BYTES)
                 if not self._pending:
                     raise EOFError("the compressed data ends unexpectedly")
             data, self._pending = self._pending, b""
@@ -74,64 +76,71 @@ class _Streams:
                 return piece
 
 
-class _Metered:
+class _LimitedReader:
     """Passes bytes on, and stops when far too many come out of far too few."""
 
-    def __init__(self, inner: ByteSource, packed_bytes: int, bounds: Bounds, pulse: Callable[[], None]) -> None:
+    def __init__(
+        self, inner: ByteSource, compressed_bytes: int, bounds: ArchiveLimits, on_read: Callable[[], None]
+    ) -> None:
         self._inner = inner
         self._read_bytes = 0
-        self._pulse = pulse
-        allowed = max(bounds.ratio_free_bytes, bounds.ratio_max * packed_bytes)
+        self._on_read = on_read
+        allowed = max(bounds.ratio_free_bytes, bounds.ratio_max * compressed_bytes)
         # Headers and padding come on top of the content; a million entries need 2 GiB of them.
         self._bytes_max = min(allowed, 2 * bounds.total_bytes_max + 4 * 2**30)
-        self._packed_bytes = packed_bytes
+        self._compressed_bytes = compressed_bytes
 
-    def read(self, size: int, /) -> bytes:
-        self._pulse()
+    def from_metadata(self, size: int, /) -> bytes:
+        self._on_read()
         try:
-            content = self._inner.read(size)
-        except _DAMAGE as error:
+            content = self._inner.from_metadata(size)
+        except _CORRUPTION_ERRORS as error:
             raise ArchiveError(f"The compressed archive is damaged or truncated: {error}.") from error
         except OSError as error:
             raise ArchiveError(f"Cannot read the archive: {error.strerror or error}.") from error
         self._read_bytes += len(content)
         if self._read_bytes > self._bytes_max:
             raise ArchiveError(
-                f"The archive was rejected as a decompression bomb: {self._packed_bytes} compressed bytes expand to "
+                f"The archive was rejected as a decompression bomb: {self._compressed_bytes} compressed bytes "
+                "expand to "
                 f"more than {self._bytes_max} bytes."
             )
         return content
 
 
 @contextmanager
-def decompressed(archive: Path, bounds: Bounds, pulse: Callable[[], None] = lambda: None) -> Iterator[ByteSource]:
+def open_decompressed(
+    archive: Path, bounds: ArchiveLimits, on_read: Callable[[], None] = lambda: None
+) -> Iterator[ByteSource]:
     """Open an archive and give its content without compression; `pulse` is called before each read. Blocking."""
-    packed_bytes = archive.stat().st_size
-    with archive.open("rb") as packed:
-        magic = packed.read(8)
-        packed.seek(0)
-        with _opened(packed, magic) as content:
-            yield _Metered(content, packed_bytes, bounds, pulse)
+    compressed_bytes = archive.stat().st_size
+    with archive.open("rb") as compressed:
+        magic = compressed.read(8)
+        compressed.seek(0)
+        with _open_by_magic(compressed, magic) as content:
+            yield _LimitedReader(content, compressed_bytes, bounds, on_read)
 
 
 @contextmanager
-def _opened(packed: IO[bytes], magic: bytes) -> Iterator[ByteSource]:
+def _open_by_magic(compressed: IO[bytes], magic: bytes) -> Iterator[ByteSource]:
     if magic.startswith(b"\x1f\x8b"):
-        with gzip.GzipFile(fileobj=packed) as content:
+        with gzip.GzipFile(fileobj=compressed) as content:
             yield content
     elif magic.startswith(b"\xfd7zXZ\0"):
-        yield _Streams(packed, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES_MAX))
+        yield _ConcatenatedStreams(
+            compressed, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES_MAX)
+        )
     elif magic.startswith(b"BZh"):
-        yield _Streams(packed, bz2.BZ2Decompressor)
+        yield _ConcatenatedStreams(compressed, bz2.BZ2Decompressor)
     elif ZSTD.match(magic):
-        with _zstd(packed) as content:
+        with _zstd(compressed) as content:
             yield content
     else:
-        yield packed
+        yield compressed
 
 
 @contextmanager
-def _zstd(packed: IO[bytes]) -> Iterator[ByteSource]:
+def _zstd(compressed: IO[bytes]) -> Iterator[ByteSource]:
     try:
         module = importlib.import_module("compression.zstd")
     except ImportError:
@@ -141,24 +150,24 @@ def _zstd(packed: IO[bytes]) -> Iterator[ByteSource]:
                 "The archive is compressed with zstd, which this host cannot read. "
                 "Install the zstd package, or compress the archive with gzip or xz."
             ) from None
-        with _zstd_program(program, packed) as content:
+        with _zstd_program(program, compressed) as content:
             yield content
     else:
-        with module.ZstdFile(packed) as content:
-            yield _OwnZstd(content, module.ZstdError)
+        with module.ZstdFile(compressed) as content:
+            yield _StdlibZstdReader(content, module.ZstdError)
 
 
-class _OwnZstd:
+class _StdlibZstdReader:
     """The interpreter's, which tells of damage by an error that older ones don't know."""
 
-    def __init__(self, inner: ByteSource, damage: type[Exception]) -> None:
+    def __init__(self, inner: ByteSource, error_type: type[Exception]) -> None:
         self._inner = inner
-        self._damage = damage
+        self._error_type = error_type
 
-    def read(self, size: int, /) -> bytes:
+    def from_metadata(self, size: int, /) -> bytes:
         try:
-            return self._inner.read(size)
-        except self._damage as error:
+            return self._inner.from_metadata(size)
+        except self._error_type as error:
             raise EOFError(str(error)) from error
 
 
@@ -168,7 +177,7 @@ class _ProgramOutput:
     def __init__(self, program: subprocess.Popen[bytes]) -> None:
         self._program = program
 
-    def read(self, size: int, /) -> bytes:
+    def from_metadata(self, size: int, /) -> bytes:
         assert self._program.stdout is not None
         content = self._program.stdout.read(size)
         if len(content) < size and self._program.wait() != 0:
@@ -177,10 +186,10 @@ class _ProgramOutput:
 
 
 @contextmanager
-def _zstd_program(path: str, packed: IO[bytes]) -> Iterator[ByteSource]:
-    os.lseek(packed.fileno(), 0, os.SEEK_SET)  # the program does not see what our buffer has read already
+def _zstd_program(path: str, compressed: IO[bytes]) -> Iterator[ByteSource]:
+    os.lseek(compressed.fileno(), 0, os.SEEK_SET)  # the program does not see what our buffer has read already
     command = [path, "--decompress", "--stdout", "--quiet", "--memory=256MB"]
-    program = subprocess.Popen(command, stdin=packed, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    program = subprocess.Popen(command, stdin=compressed, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:
         yield _ProgramOutput(program)
     finally:

@@ -39,7 +39,7 @@ class Kind(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class ArchiveLimits:
     """How large a root file system may be: what keeps a bomb from filling disk or memory."""
 
     entries_max: int = 500_000
@@ -79,19 +79,19 @@ class Member(msgspec.Struct):
     size_bytes: int = 0
     target: bytes = b""
     capability: bytes = b""
-    is_curtailed: bool = False
+    has_dropped_attributes: bool = False
     """Whether it has attributes that images don't keep."""
     device: tuple[int, int] = (0, 0)
     content: Iterator[bytes] = msgspec.field(default_factory=lambda: iter(()))
 
 
-def shown(name: bytes) -> str:
+def format_name(name: bytes) -> str:
     """Return a name as it may stand in a message: on one line, whatever it holds, and not endless."""
     text = printable(name.decode("utf-8", "backslashreplace"))
     return f"'{text}'" if len(text) <= 120 else f"'{text[:100]}...'"
 
 
-def checked_path(name: bytes, bounds: Bounds) -> bytes:
+def normalize_path(name: bytes, bounds: ArchiveLimits) -> bytes:
     """Return the path that a name means, b"" for the root itself.
 
     Slashes at the ends, doubled ones and "./" are dropped: ko and nix write absolute paths, which mean the image's
@@ -99,34 +99,38 @@ def checked_path(name: bytes, bounds: Bounds) -> bytes:
     """
     parts = [part for part in name.split(b"/") if part not in (b"", b".")]
     if b".." in parts:
-        raise ArchiveError(f"The path {shown(name)} contains '..'. Entries must stay inside the root file system.")
+        raise ArchiveError(
+            f"The path {format_name(name)} contains '..'. Entries must stay inside the root file system."
+        )
     if b"\0" in name:
-        raise ArchiveError(f"The path {shown(name)} contains a NUL byte.")
+        raise ArchiveError(f"The path {format_name(name)} contains a NUL byte.")
     path = b"/".join(parts)
     if len(path) > bounds.path_bytes_max or len(parts) > bounds.depth_max or any(len(part) > 255 for part in parts):
         raise ArchiveError(
-            f"The path {shown(name)} is too long. The limits are {bounds.path_bytes_max} bytes, {bounds.depth_max} "
+            f"The path {format_name(name)} is too long. The limits are {bounds.path_bytes_max} bytes, "
+            f"{bounds.depth_max} "
             "levels and 255 bytes per component."
         )
     return path
 
 
-def inside(folder: bytes, member: Member, bounds: Bounds) -> bool:
+def rebase_member(directory: bytes, member: Member, bounds: ArchiveLimits) -> bool:
     """Have a member's names begin in a folder; return whether it lies there."""
-    path = checked_path(member.name, bounds)
-    member.name = path[len(folder) + 1 :]
+    path = normalize_path(member.name, bounds)
+    member.name = path[len(directory) + 1 :]
     if member.kind is Kind.HARD_LINK:
-        member.target = checked_path(member.target, bounds).removeprefix(folder + b"/")
-    return path == folder or path.startswith(folder + b"/")
+        member.target = normalize_path(member.target, bounds).removeprefix(directory + b"/")
+    return path == directory or path.startswith(directory + b"/")
 
 
 def check_attributes(member: Member) -> None:
     """Raise ArchiveError for numbers that no file can have."""
     if not (0 <= member.uid <= ID_MAX and 0 <= member.gid <= ID_MAX):
-        raise ArchiveError(f"The owner {member.uid}:{member.gid} of {shown(member.name)} is out of range.")
+        raise ArchiveError(f"The owner {member.uid}:{member.gid} of {format_name(member.name)} is out of range.")
     if abs(member.mtime_s) > MTIME_S_MAX:
-        raise ArchiveError(f"The modification time {member.mtime_s} of {shown(member.name)} is out of range.")
+        raise ArchiveError(f"The modification time {member.mtime_s} of {format_name(member.name)} is out of range.")
     if len(member.capability) > CAPABILITY_BYTES_MAX:
         raise ArchiveError(
-            f"The security.capability attribute of {shown(member.name)} is too large ({len(member.capability)} bytes)."
+            f"The security.capability attribute of {format_name(member.name)} is too large ({len(member.capability)} "
+            "bytes)."
         )

@@ -14,23 +14,23 @@ from pathlib import Path
 
 import msgspec
 
-from node.containers.images.archive.entries import Bounds, Kind, Member, checked_path, shown
+from node.containers.images.archive.entries import ArchiveLimits, Kind, Member, format_name, normalize_path
 from node.containers.images.errors import ArchiveError
 
 FILES_MAX = 4_096
 LINKS_MAX = 8
 TEXT_BYTES_MAX = 4 * 2**20
 OCI_MARK, OCI_INDEX, DOCKER_MANIFEST = "oci-layout", "index.json", "manifest.json"
-ROOT_FOLDER = re.compile(
+ROOTFS_DIRECTORY = re.compile(
     "bin|boot|dev|etc|home|lib|lib32|lib64|libx32|media|mnt|nix|opt|proc|root|run|sbin|srv|sys|tmp|usr|var"
 )
 """What a root file system has, and no packed image."""
 
 _BLOB = re.compile(r"(blobs/)?(sha256[:/])?[0-9a-f]{64}(\.[a-z.]+|/layer\.tar)?")
-_OTHERS = frozenset((OCI_MARK, OCI_INDEX, DOCKER_MANIFEST, "repositories", "version"))
+_METADATA_FILES = frozenset((OCI_MARK, OCI_INDEX, DOCKER_MANIFEST, "repositories", "version"))
 
 
-class PackedFile(msgspec.Struct, frozen=True):
+class ArchiveFile(msgspec.Struct, frozen=True):
     """One file of the archive, copied to disk."""
 
     name: str
@@ -48,10 +48,10 @@ class PackedFile(msgspec.Struct, frozen=True):
         return self.path.read_bytes()
 
 
-class PackedFiles:
+class ArchiveFiles:
     """What an archive packs, by name. A link has two texts: seen from its own folder, and from the archive's root."""
 
-    def __init__(self, files: dict[str, PackedFile], links: dict[str, tuple[str, str]]) -> None:
+    def __init__(self, files: dict[str, ArchiveFile], links: dict[str, tuple[str, str]]) -> None:
         self._files = files
         self._links = links
 
@@ -64,56 +64,56 @@ class PackedFiles:
         return any(_BLOB.fullmatch(name) for name in self._files)
 
     @property
-    def has_others(self) -> bool:
-        return not all(name in _OTHERS or _BLOB.fullmatch(name) for name in self._files)
+    def has_unrelated_files(self) -> bool:
+        return not all(name in _METADATA_FILES or _BLOB.fullmatch(name) for name in self._files)
 
-    def get(self, *names: str) -> PackedFile:
+    def get(self, *names: str) -> ArchiveFile:
         """Return a file that has one of these names, found through the archive's own links; ArchiveError."""
         for name in names:
             if (file := self._find(name)) is not None:
                 return file
         raise ArchiveError(f"The image's manifest references {names[0][:200]!r}, which is missing from the archive.")
 
-    def _find(self, name: str) -> PackedFile | None:
+    def _find(self, name: str) -> ArchiveFile | None:
         for _ in range(LINKS_MAX):
             if name in self._files or name not in self._links:
                 break
-            beside, from_root = self._links[name]
-            name = beside if beside in self._files or beside in self._links else from_root
+            relative, from_root = self._links[name]
+            name = relative if relative in self._files or relative in self._links else from_root
         return self._files.get(name)
 
 
-def collect(members: Iterable[Member], folder: Path, bounds: Bounds) -> PackedFiles | None:
+def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -> ArchiveFiles | None:
     """Copy an archive's files into a new folder; None as soon as something in it belongs to a root file system.
 
     Raises ArchiveError. Names of the archive never become names on disk.
     """
-    folder.mkdir(mode=0o700)
-    files: dict[str, PackedFile] = {}
+    directory.mkdir(mode=0o700)
+    files: dict[str, ArchiveFile] = {}
     links: dict[str, tuple[str, str]] = {}
-    room_bytes = bounds.total_bytes_max
+    remaining_bytes = bounds.total_bytes_max
     for count, member in enumerate(members):
-        path = checked_path(member.name, bounds)
+        path = normalize_path(member.name, bounds)
         name = path.decode("utf-8", "replace")
-        if ROOT_FOLDER.fullmatch(name.partition("/")[0]):
+        if ROOTFS_DIRECTORY.fullmatch(name.partition("/")[0]):
             return None
         if member.kind is Kind.FILE:  # a second one of the same name counts: Jib writes a layer as often as it is used
-            files[name] = _copied(member, name, folder / str(count), room_bytes)
-            room_bytes -= files[name].size_bytes
+            files[name] = _copy_member(member, name, directory / str(count), remaining_bytes)
+            remaining_bytes -= files[name].size_bytes
         elif member.kind in (Kind.SYMLINK, Kind.HARD_LINK):
             links[name] = _targets(name, member)
         elif member.kind is not Kind.DIRECTORY:
             return None
         if len(files) + len(links) > FILES_MAX:
-            if PackedFiles(files, links).has_blobs:
-                raise ArchiveError(f"The image archive has more than {FILES_MAX} files (at {shown(path)}).")
+            if ArchiveFiles(files, links).has_blobs:
+                raise ArchiveError(f"The image archive has more than {FILES_MAX} files (at {format_name(path)}).")
             return None
-    return PackedFiles(*_unwrapped(files, links))
+    return ArchiveFiles(*_strip_top_directory(files, links))
 
 
-def _unwrapped(
-    files: dict[str, PackedFile], links: dict[str, tuple[str, str]]
-) -> tuple[dict[str, PackedFile], dict[str, tuple[str, str]]]:
+def _strip_top_directory(
+    files: dict[str, ArchiveFile], links: dict[str, tuple[str, str]]
+) -> tuple[dict[str, ArchiveFile], dict[str, tuple[str, str]]]:
     """Leave out the one folder that all is in, if somebody packed a layout's folder instead of what is in it."""
     top = next(iter(files), "").partition("/")[0] + "/"
     inner = {name.removeprefix(top): file for name, file in files.items() if name.startswith(top)}
@@ -130,13 +130,13 @@ def _targets(name: str, member: Member) -> tuple[str, str]:
     return posixpath.normpath(posixpath.join(posixpath.dirname(name), text)), from_root
 
 
-def _copied(member: Member, name: str, path: Path, room_bytes: int) -> PackedFile:
+def _copy_member(member: Member, name: str, path: Path, remaining_bytes: int) -> ArchiveFile:
     digest, size_bytes = hashlib.sha256(), 0
     with path.open("xb") as file:
         for chunk in member.content:
             size_bytes += len(chunk)
-            if size_bytes > room_bytes:
-                raise ArchiveError(f"The image archive exceeds the size limit (at {shown(name.encode())}).")
+            if size_bytes > remaining_bytes:
+                raise ArchiveError(f"The image archive exceeds the size limit (at {format_name(name.encode())}).")
             digest.update(chunk)
             file.write(chunk)
-    return PackedFile(name, path, f"sha256:{digest.hexdigest()}", size_bytes)
+    return ArchiveFile(name, path, f"sha256:{digest.hexdigest()}", size_bytes)

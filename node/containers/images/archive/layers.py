@@ -8,8 +8,8 @@ records (`.wh..wh.plnk` and the like), which old tools left in layers, are passe
 
 from __future__ import annotations
 
-from node.containers.images.archive.entries import Member, checked_path, shown
-from node.containers.images.archive.rootfs_builder import Node, RootfsBuilder, joined, naming
+from node.containers.images.archive.entries import Member, format_name, normalize_path
+from node.containers.images.archive.rootfs_builder import Inode, RootfsBuilder, join_path, wrap_os_errors
 from node.containers.images.errors import ArchiveError
 
 WHITEOUT = b".wh."
@@ -20,40 +20,40 @@ AUFS = b".wh..wh."
 class LayeredBuilder(RootfsBuilder):
     """Takes the members of one layer after `begin_layer`, lowest layer first."""
 
-    _fresh: set[bytes]
+    _layer_paths: set[bytes]
     """What the present layer has brought."""
 
     def begin_layer(self) -> None:
         """All that is there belongs to lower layers now."""
-        self._fresh = set()
+        self._layer_paths = set()
 
     def add(self, member: Member) -> None:
         """Create one entry, or remove what a whiteout names; raises ArchiveError."""
-        path = checked_path(member.name, self._bounds) if WHITEOUT in member.name else b""
+        path = normalize_path(member.name, self._bounds) if WHITEOUT in member.name else b""
         if any(part.startswith(WHITEOUT) for part in path.split(b"/")):
             self._count_entry(member.name)
-            with naming(member.name):
-                self._white_out(path)
+            with wrap_os_errors(member.name):
+                self._apply_whiteout(path)
         else:
             super().add(member)
 
-    def _white_out(self, path: bytes) -> None:
-        folder, _, name = path.rpartition(b"/")
+    def _apply_whiteout(self, path: bytes) -> None:
+        directory, _, name = path.rpartition(b"/")
         if name == OPAQUE:
             # A link in the directory's place has nothing below it: the layer brings a directory of its own instead.
-            folder = self._behind_links(folder)
-            for child in list(self._names.get(folder, ())):
-                self._remove(joined(folder, child), self._fresh)
+            directory = self._resolve_parents(directory)
+            for child in list(self._children.get(directory, ())):
+                self._remove(join_path(directory, child), self._layer_paths)
             return
         if any(part.startswith(AUFS) for part in path.split(b"/")):
             return
         target = name.removeprefix(WHITEOUT)
         if not name.startswith(WHITEOUT) or target in (b"", b".", b".."):
             raise ArchiveError(
-                f"The whiteout {shown(path)} is not valid. A whiteout must name one entry in its own directory."
+                f"The whiteout {format_name(path)} is not valid. A whiteout must name one entry in its own directory."
             )
-        self._remove(self._behind_links(joined(folder, target)), self._fresh)
+        self._remove(self._resolve_parents(join_path(directory, target)), self._layer_paths)
 
-    def _keep(self, path: bytes, node: Node) -> None:
-        super()._keep(path, node)
-        self._fresh.add(path)
+    def _record(self, path: bytes, node: Inode) -> None:
+        super()._record(path, node)
+        self._layer_paths.add(path)

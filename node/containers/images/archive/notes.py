@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from node.containers.images.archive.entries import shown
+from node.containers.images.archive.entries import format_name
 
 EXAMPLES_MAX = 3
 
 
-class Notes:
+class ImportNotes:
     """Counts by kind; bounded, however much there is to tell."""
 
     def __init__(self) -> None:
@@ -19,11 +19,11 @@ class Notes:
         self._counts[kind] = self._counts.get(kind, 0) + 1
         examples = self._examples.setdefault(kind, [])
         if len(examples) < EXAMPLES_MAX:
-            examples.append(shown(name))
+            examples.append(format_name(name))
 
     def lines(self) -> tuple[str, ...]:
-        return tuple(f"{kind}: {', '.join(self._examples[kind])}{self._rest(kind)}" for kind in self._counts)
+        return tuple(f"{kind}: {', '.join(self._examples[kind])}{self._more_suffix(kind)}" for kind in self._counts)
 
-    def _rest(self, kind: str) -> str:
+    def _more_suffix(self, kind: str) -> str:
         more = self._counts[kind] - len(self._examples[kind])
         return f" and {more} more" if more else ""

@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from node.containers.images.archive import platforms
-from node.containers.images.archive.image_archive import DOCKER_MANIFEST, OCI_INDEX, OCI_MARK, PackedFile, PackedFiles
+from node.containers.images.archive.image_archive import DOCKER_MANIFEST, OCI_INDEX, OCI_MARK, ArchiveFile, ArchiveFiles
 from node.containers.images.archive.platforms import Platform
-from node.containers.images.config import ImageConfig, checked
+from node.containers.images.config import ImageConfig, validate_config
 from node.containers.images.errors import ArchiveError
 from node.containers.images.reference import is_digest
 from scheduler.model.spec.health import COUNT_MAX, PERIOD_S_MAX, PERIOD_S_MIN, Health, OnUnhealthy
@@ -32,7 +32,7 @@ _CONFIGURATION_TYPES = ("image.config.v1+json", "container.image.v1+json")
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 
 T = TypeVar("T")
-_Files = tuple[PackedFile, Sequence[PackedFile]]
+_Files = tuple[ArchiveFile, Sequence[ArchiveFile]]
 """An image's configuration and its layers, lowest first."""
 
 
@@ -46,7 +46,7 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
     annotations: dict[str, str] | None = None
 
     @property
-    def called(self) -> str:
+    def image_name(self) -> str:
         """The image's name, where the archive gives one."""
         return next((self.annotations[key] for key in _NAMES if self.annotations and key in self.annotations), "")
 
@@ -68,7 +68,7 @@ class ManifestOrIndex(msgspec.Struct, frozen=True):
     manifests: list[Descriptor] | None = None
 
 
-DOCKERS = Health(interval_s=30.0, timeout_s=30.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
+DOCKER_HEALTH_DEFAULTS = Health(interval_s=30.0, timeout_s=30.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
 """A check, where its image says nothing."""
 
 
@@ -82,7 +82,7 @@ class _Healthcheck(msgspec.Struct, frozen=True, rename="pascal"):
     retries: int = 0
 
 
-class _Run(msgspec.Struct, frozen=True, rename="pascal"):
+class _RunConfig(msgspec.Struct, frozen=True, rename="pascal"):
     entrypoint: list[str] | str | None = None
     cmd: list[str] | str | None = None
     env: list[str] | None = None
@@ -99,7 +99,7 @@ class _RootFs(msgspec.Struct, frozen=True):
 
 class _Configuration(msgspec.Struct, frozen=True):
     rootfs: _RootFs
-    config: _Run | None = None
+    config: _RunConfig | None = None
     architecture: str = ""
     os: str = ""
     variant: str = ""
@@ -118,7 +118,7 @@ class _DockerImage(msgspec.Struct, frozen=True, rename="pascal"):
 class Layer(msgspec.Struct, frozen=True):
     """A tar, compressed or not, and the digest of what is in it once it is not."""
 
-    file: PackedFile
+    file: ArchiveFile
     content_digest: str
 
 
@@ -131,7 +131,7 @@ class ImagePlan(msgspec.Struct, frozen=True):
     """As the image spells it."""
 
 
-class _PackedImage(msgspec.Struct, frozen=True):
+class _ArchivedImage(msgspec.Struct, frozen=True):
     """An image of the archive for one platform."""
 
     image: str
@@ -142,11 +142,11 @@ class _PackedImage(msgspec.Struct, frozen=True):
     """Raises ArchiveError where the archive does not hold them."""
 
 
-def read_manifest(file: PackedFile) -> ManifestOrIndex:
+def read_manifest(file: ArchiveFile) -> ManifestOrIndex:
     return _decode(file, ManifestOrIndex)
 
 
-def best(manifests: Sequence[Descriptor]) -> Descriptor:
+def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
     """Return the manifest of an index whose image runs here best, of several as good the first; ArchiveError.
 
     One that names no platform may be anything: it is taken where no other will do.
@@ -159,18 +159,22 @@ def best(manifests: Sequence[Descriptor]) -> Descriptor:
     if not ranked:
         others = ", ".join(sorted({str(each.platform) for each in manifests}))[:200]
         raise ArchiveError(
-            f"The image is not available for {platforms.here()}. Available platforms: {others or 'none'}."
+            f"The image is not available for {platforms.host_platform()}. Available platforms: {others or 'none'}."
         )
     return min(ranked, key=lambda each: each[0])[1]
 
 
-def read(packed: PackedFiles) -> ImagePlan | None:
+def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
     """Return the one image of this host's architecture, None for files that are no packed image; ArchiveError."""
-    if OCI_INDEX in packed and (OCI_MARK in packed or packed.has_blobs):
-        return plan(*_chosen(list(_in_layout(packed, _decode(packed.get(OCI_INDEX), _Index)))).files())
-    if DOCKER_MANIFEST in packed and (packed.has_blobs or not packed.has_others or _lists_images(packed)):
-        return plan(*_chosen(list(_in_manifest(packed))).files())
-    if packed.has_blobs:
+    if OCI_INDEX in archive and (OCI_MARK in archive or archive.has_blobs):
+        return make_plan(
+            *_select_image(list(_images_in_layout(archive, _decode(archive.get(OCI_INDEX), _Index)))).files()
+        )
+    if DOCKER_MANIFEST in archive and (
+        archive.has_blobs or not archive.has_unrelated_files or _has_image_manifest(archive)
+    ):
+        return make_plan(*_select_image(list(_images_in_manifest(archive))).files())
+    if archive.has_blobs:
         raise ArchiveError(
             "The archive contains image blobs but neither manifest.json nor index.json. "
             "Export the whole image, for example with `docker save`."
@@ -178,40 +182,40 @@ def read(packed: PackedFiles) -> ImagePlan | None:
     return None
 
 
-def _chosen(images: Sequence[_PackedImage]) -> _PackedImage:
+def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
     """Return the image that runs here best, of several as good the first."""
     ranked = [(rank, each) for each in images if (rank := platforms.rank(each.platform)) is not None]
     count = len({each.image for _, each in ranked})
     if count != 1:
         others = sorted({str(each.platform) for each in images} - {""})
         names = list(dict.fromkeys(each.name for _, each in ranked if each.name)) or (others if not ranked else [])
-        told = f" ({', '.join(names[:8])[:200]})" if names else ""
+        name_list = f" ({', '.join(names[:8])[:200]})" if names else ""
         raise ArchiveError(
-            f"The archive contains {count} images for {platforms.here()}{told}. "
+            f"The archive contains {count} images for {platforms.host_platform()}{name_list}. "
             "Export exactly one image, by name and tag."
         )
     return min(ranked, key=lambda each: each[0])[1]
 
 
-def _in_layout(packed: PackedFiles, index: _Index) -> Iterator[_PackedImage]:
+def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_ArchivedImage]:
     """Yield the images of a layout. It need not hold anything for other platforms."""
-    for top, each in _listed(packed, index):
+    for top, each in _flatten_index(archive, index):
         platform = each.platform
         if platform is None:
-            manifest = _decode(_blob(packed, each), _Manifest)
+            manifest = _decode(_blob(archive, each), _Manifest)
             kind = manifest.config.media_type
             if kind and not kind.endswith(_CONFIGURATION_TYPES):
                 continue  # a signature, or a list of what is in an image
-            platform = _decode(_blob(packed, manifest.config), _Configuration).platform
-        yield _PackedImage(
-            image=top.called or ("" if top.platform else top.digest),
-            name=top.called,
+            platform = _decode(_blob(archive, manifest.config), _Configuration).platform
+        yield _ArchivedImage(
+            image=top.image_name or ("" if top.platform else top.digest),
+            name=top.image_name,
             platform=platform,
-            files=partial(_files_of, packed, each),
+            files=partial(_files_of, archive, each),
         )
 
 
-def _listed(packed: PackedFiles, index: _Index) -> list[tuple[Descriptor, Descriptor]]:
+def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descriptor, Descriptor]]:
     """Return the manifests that an index lists, itself or through others, each with that index's own entry."""
     manifests: list[tuple[Descriptor, Descriptor]] = []
     seen: set[str] = set()
@@ -222,8 +226,8 @@ def _listed(packed: PackedFiles, index: _Index) -> list[tuple[Descriptor, Descri
             if each.digest in seen:
                 continue
             seen.add(each.digest)
-            if _is_index(packed, each):
-                deeper += [(top, inner) for inner in _decode(_blob(packed, each), _Index).manifests or ()]
+            if _is_index(archive, each):
+                deeper += [(top, inner) for inner in _decode(_blob(archive, each), _Index).manifests or ()]
             else:
                 manifests.append((top, each))
         level = deeper
@@ -232,78 +236,80 @@ def _listed(packed: PackedFiles, index: _Index) -> list[tuple[Descriptor, Descri
     return manifests
 
 
-def _is_index(packed: PackedFiles, descriptor: Descriptor) -> bool:
+def _is_index(archive: ArchiveFiles, descriptor: Descriptor) -> bool:
     """By its type, or where that is missing by what it is."""
     if descriptor.media_type or descriptor.platform is not None:
         return descriptor.media_type.endswith(_INDEX_TYPES)
-    return read_manifest(_blob(packed, descriptor)).manifests is not None
+    return read_manifest(_blob(archive, descriptor)).manifests is not None
 
 
-def _files_of(packed: PackedFiles, descriptor: Descriptor) -> _Files:
-    return _files(packed, _decode(_blob(packed, descriptor), _Manifest))
+def _files_of(archive: ArchiveFiles, descriptor: Descriptor) -> _Files:
+    return _files(archive, _decode(_blob(archive, descriptor), _Manifest))
 
 
-def _files(packed: PackedFiles, manifest: _Manifest) -> _Files:
-    return _blob(packed, manifest.config), [_blob(packed, layer) for layer in manifest.layers or ()]
+def _files(archive: ArchiveFiles, manifest: _Manifest) -> _Files:
+    return _blob(archive, manifest.config), [_blob(archive, layer) for layer in manifest.layers or ()]
 
 
-def _blob(packed: PackedFiles, descriptor: Descriptor) -> PackedFile:
+def _blob(archive: ArchiveFiles, descriptor: Descriptor) -> ArchiveFile:
     if not is_digest(descriptor.digest):
         raise ArchiveError(
             f"The digest {descriptor.digest[:80]!r} is not supported. "
             "Only sha256 with 64 hexadecimal digits is accepted."
         )
     name = descriptor.digest.removeprefix("sha256:")
-    file = packed.get(f"blobs/sha256/{name}", name, f"{name}.manifest.json")
-    _check(file, descriptor.digest)
+    file = archive.get(f"blobs/sha256/{name}", name, f"{name}.manifest.json")
+    _verify_digest(file, descriptor.digest)
     if file.size_bytes != descriptor.size:
         raise ArchiveError(f"{file.name} has {file.size_bytes} bytes, but its descriptor specifies {descriptor.size}.")
     return file
 
 
-def _check(file: PackedFile, digest: str) -> None:
+def _verify_digest(file: ArchiveFile, digest: str) -> None:
     if file.digest != digest:
         raise ArchiveError(f"{file.name} has the digest {file.digest}, but {digest} was expected.")
 
 
-def _lists_images(packed: PackedFiles) -> bool:
+def _has_image_manifest(archive: ArchiveFiles) -> bool:
     """Whether a manifest.json is that of an image: many other things have a file of that name."""
     try:
-        listed = _manifest(packed)
+        listed = _manifest(archive)
     except ArchiveError:
         return False
     return bool(listed.config or listed.manifests if isinstance(listed, ManifestOrIndex) else listed)
 
 
-def _manifest(packed: PackedFiles) -> list[_DockerImage] | ManifestOrIndex:
+def _manifest(archive: ArchiveFiles) -> list[_DockerImage] | ManifestOrIndex:
     kind: Any = list[_DockerImage] | ManifestOrIndex
-    listed: list[_DockerImage] | ManifestOrIndex = _decode(packed.get(DOCKER_MANIFEST), kind)
+    listed: list[_DockerImage] | ManifestOrIndex = _decode(archive.get(DOCKER_MANIFEST), kind)
     return listed
 
 
-def _in_manifest(packed: PackedFiles) -> Iterator[_PackedImage]:
+def _images_in_manifest(archive: ArchiveFiles) -> Iterator[_ArchivedImage]:
     """Yield the images that a manifest.json names: docker's, or that of skopeo's `dir:`."""
-    listed = _manifest(packed)
+    listed = _manifest(archive)
     if isinstance(listed, list):
         for image in listed:
-            config, *layers = (packed.get(name) for name in (image.config, *(image.layers or ())))
+            config, *layers = (archive.get(name) for name in (image.config, *(image.layers or ())))
             if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # the layers' content is checked in any case
-                _check(config, f"sha256:{named[1]}")
+                _verify_digest(config, f"sha256:{named[1]}")
             yield _docker_image(config.digest, next(iter(image.repo_tags or ()), ""), (config, layers))
     elif listed.config:
-        yield _docker_image(listed.config.digest, "", _files(packed, _Manifest(listed.config, listed.layers)))
+        yield _docker_image(listed.config.digest, "", _files(archive, _Manifest(listed.config, listed.layers)))
     else:
-        yield from _in_layout(packed, _Index(listed.manifests))
+        yield from _images_in_layout(archive, _Index(listed.manifests))
 
 
-def _docker_image(image: str, name: str, files: _Files) -> _PackedImage:
-    return _PackedImage(image, name, _decode(files[0], _Configuration).platform, lambda: files)
+def _docker_image(image: str, name: str, files: _Files) -> _ArchivedImage:
+    return _ArchivedImage(image, name, _decode(files[0], _Configuration).platform, lambda: files)
 
 
-def plan(config_file: PackedFile, layers: Sequence[PackedFile]) -> ImagePlan:
+def make_plan(config_file: ArchiveFile, layers: Sequence[ArchiveFile]) -> ImagePlan:
     configuration = _decode(config_file, _Configuration)
     if platforms.rank(configuration.platform) is None:
-        raise ArchiveError(f"The image is built for {configuration.platform}, but this node runs {platforms.here()}.")
+        raise ArchiveError(
+            f"The image is built for {configuration.platform}, but this node runs {platforms.host_platform()}."
+        )
     digests = configuration.rootfs.diff_ids or ()
     if not 1 <= len(layers) <= LAYERS_MAX or len(layers) != len(digests):
         raise ArchiveError(
@@ -312,16 +318,16 @@ def plan(config_file: PackedFile, layers: Sequence[PackedFile]) -> ImagePlan:
         )
     if not all(is_digest(digest) for digest in digests):
         raise ArchiveError("The image's configuration contains a layer digest that is not a sha256 digest.")
-    run = configuration.config or _Run()
+    run = configuration.config or _RunConfig()
     pairs = zip(layers, digests, strict=True)
     return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "")
 
 
-def _config(run: _Run) -> ImageConfig:
-    return checked(
+def _config(run: _RunConfig) -> ImageConfig:
+    return validate_config(
         ImageConfig(
-            entrypoint=_words(run.entrypoint),
-            cmd=_words(run.cmd),
+            entrypoint=_as_arguments(run.entrypoint),
+            cmd=_as_arguments(run.cmd),
             env=tuple(_variables(run.env or ())),
             user=_user(run.user or ""),
             workdir=_workdir(run.working_dir or ""),
@@ -329,23 +335,25 @@ def _config(run: _Run) -> ImageConfig:
     )
 
 
-def _health(said: _Healthcheck, shell: list[str]) -> Health | None:
+def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:
     """Like Docker, check nothing by a kind of test that is not known. Times beyond our bounds are at the bound."""
-    kind, *words = said.test or ["NONE"]
+    kind, *words = healthcheck.test or ["NONE"]
     if kind not in ("CMD", "CMD-SHELL") or not words:
         return None
     return Health(
         command=(*(shell if kind == "CMD-SHELL" else ()), *words),
-        interval_s=_seconds(said.interval, DOCKERS.interval_s),
-        timeout_s=_seconds(said.timeout, DOCKERS.timeout_s),
-        start_period_s=_seconds(said.start_period, DOCKERS.start_period_s),
-        failures_max=min(said.retries, COUNT_MAX) if said.retries > 0 else DOCKERS.failures_max,
-        unhealthy=DOCKERS.unhealthy,
+        interval_s=_seconds(healthcheck.interval, DOCKER_HEALTH_DEFAULTS.interval_s),
+        timeout_s=_seconds(healthcheck.timeout, DOCKER_HEALTH_DEFAULTS.timeout_s),
+        start_period_s=_seconds(healthcheck.start_period, DOCKER_HEALTH_DEFAULTS.start_period_s),
+        failures_max=min(healthcheck.retries, COUNT_MAX)
+        if healthcheck.retries > 0
+        else DOCKER_HEALTH_DEFAULTS.failures_max,
+        unhealthy=DOCKER_HEALTH_DEFAULTS.unhealthy,
     )
 
 
-def _seconds(nanoseconds: int, usual_s: float) -> float:
-    return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX) if nanoseconds > 0 else usual_s
+def _seconds(nanoseconds: int, default_s: float) -> float:
+    return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX) if nanoseconds > 0 else default_s
 
 
 def _user(text: str) -> str:
@@ -358,7 +366,7 @@ def _workdir(text: str) -> str:
     return posixpath.normpath("/" + text.lstrip("/")) if text.startswith("/") else text
 
 
-def _words(command: list[str] | str | None) -> tuple[str, ...]:
+def _as_arguments(command: list[str] | str | None) -> tuple[str, ...]:
     """Old tools write a command of one word without a list."""
     return (command,) if isinstance(command, str) and command else tuple(command or ())
 
@@ -368,7 +376,7 @@ def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:
     return list({name: value for name, _, value in (line.partition("=") for line in lines if line)}.items())
 
 
-def _decode(file: PackedFile, kind: type[T]) -> T:
+def _decode(file: ArchiveFile, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(file.text(), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

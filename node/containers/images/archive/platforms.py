@@ -26,7 +26,7 @@ ARCHITECTURES = {
     "ppc64le": "ppc64le",
 }
 VARIANTS = {"armv7l": ("v7", "", "v6", "v5"), "armv6l": ("v6", "", "v5")}
-LEAST_FIRST = ("", "v1", "v8", "v2", "v3", "v4")
+VARIANT_PREFERENCE = ("", "v1", "v8", "v2", "v3", "v4")
 
 
 class Platform(msgspec.Struct, frozen=True):
@@ -40,18 +40,18 @@ class Platform(msgspec.Struct, frozen=True):
         return "/".join(filter(None, (self.os, self.architecture, self.variant)))
 
 
-def here() -> Platform:
+def host_platform() -> Platform:
     machine = os.uname().machine
     return Platform(ARCHITECTURES.get(machine, machine), "linux")
 
 
 def rank(platform: Platform) -> int | None:
     """Return how well an image for a platform runs here, 0 for best, None for not at all."""
-    own, machine = here(), os.uname().machine
+    host, machine = host_platform(), os.uname().machine
     wanted = platform.architecture.lower()
-    if platform.os.lower() not in ("", own.os) or ARCHITECTURES.get(wanted, wanted) not in ("", own.architecture):
+    if platform.os.lower() not in ("", host.os) or ARCHITECTURES.get(wanted, wanted) not in ("", host.architecture):
         return None
-    order = VARIANTS.get(machine, LEAST_FIRST)
+    order = VARIANTS.get(machine, VARIANT_PREFERENCE)
     if platform.variant in order:
         return order.index(platform.variant)
     return None if machine in VARIANTS else len(order)

@@ -23,23 +23,23 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.containers.images.archive.entries import (
     CONTAINER_ID_MAX,
     NOBODY,
-    Bounds,
+    ArchiveLimits,
     Entry,
     Kind,
     Member,
     check_attributes,
-    checked_path,
-    shown,
+    format_name,
+    normalize_path,
 )
-from node.containers.images.archive.links import follow
-from node.containers.images.archive.notes import Notes
-from node.containers.images.errors import ArchiveError, not_stored
+from node.containers.images.archive.links import resolve_symlinks
+from node.containers.images.archive.notes import ImportNotes
+from node.containers.images.errors import ArchiveError, storage_error
 
-USUAL_DEVICES = {
+STANDARD_DEVICES = {
     b"dev/null": (1, 3),
     b"dev/zero": (1, 5),
     b"dev/full": (1, 7),
@@ -61,12 +61,12 @@ MOUNT_DIRECTORIES = {
     b"var/tmp": 0o1777,
 }
 MOUNT_FILES = (b"etc/hosts", b"etc/resolv.conf")
-NO_LINKS = (b"dev", b"proc", b"sys", b"tmp")
+REQUIRED_DIRECTORIES = (b"dev", b"proc", b"sys", b"tmp")
 """Mounted in every container, so that they must be directories; the others may be links to some."""
-LEFT_OUT = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
+SKIPPED_KINDS = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
 DEVICES_NOTE = "skipped because containers have their own devices"
-USUAL = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
-USUAL_MIN = 3
+TYPICAL_ROOT_NAMES = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
+TYPICAL_ROOT_NAMES_MIN = 3
 WRAPPED_NOTE = (
     "the root file system is inside a subdirectory, where containers cannot use it (archive its contents instead)"
 )
@@ -75,7 +75,7 @@ ATTRIBUTES_NOTE = "imported without access control lists and extended attributes
 OWNERS_NOTE = f"owned by nobody in containers, which have no IDs above {CONTAINER_ID_MAX}"
 
 
-class Node(msgspec.Struct):
+class Inode(msgspec.Struct):
     """What one or, with hard links, several paths name."""
 
     kind: Kind
@@ -96,27 +96,27 @@ class Node(msgspec.Struct):
         )
 
 
-def _node_of(member: Member) -> Node:
+def _node_of(member: Member) -> Inode:
     # A symlink's mode means nothing and differs between tools.
     mode = 0o777 if member.kind is Kind.SYMLINK else member.mode & 0o7777
     target = member.target if member.kind is Kind.SYMLINK else b""
     capability = member.capability if member.kind is Kind.FILE else b""
-    return Node(member.kind, mode, member.uid, member.gid, member.mtime_s, 0, target, capability)
+    return Inode(member.kind, mode, member.uid, member.gid, member.mtime_s, 0, target, capability)
 
 
 class RootfsBuilder:
     """Takes members one by one; `finish` returns the entries sorted by path. Blocking: call it from a thread."""
 
-    def __init__(self, folder: Path, bounds: Bounds | None = None, *, privileged: bool | None = None) -> None:
-        self._root = os.fsencode(folder)
-        self._bounds = bounds or Bounds()
+    def __init__(self, directory: Path, bounds: ArchiveLimits | None = None, *, privileged: bool | None = None) -> None:
+        self._root = os.fsencode(directory)
+        self._bounds = bounds or ArchiveLimits()
         # Without root, files belong to the user and only the list remembers their owners and special bits.
         self._privileged = os.geteuid() == 0 if privileged is None else privileged
-        self._nodes: dict[bytes, Node] = {}
-        self._names: dict[bytes, dict[bytes, None]] = {}
+        self._nodes: dict[bytes, Inode] = {}
+        self._children: dict[bytes, dict[bytes, None]] = {}
         """What is in each directory."""
-        self._left_out: set[bytes] = set()
-        self.notes = Notes()
+        self._skipped: set[bytes] = set()
+        self.notes = ImportNotes()
         self._total_bytes = 0
         self._total_entries = 0
         os.mkdir(self._root, 0o700)
@@ -124,69 +124,78 @@ class RootfsBuilder:
     def add(self, member: Member) -> None:
         """Create one entry; raises ArchiveError, after which the whole folder is to be thrown away."""
         self._count_entry(member.name)
-        path = checked_path(member.name, self._bounds)
+        path = normalize_path(member.name, self._bounds)
         check_attributes(member)
         if not path and member.kind is not Kind.DIRECTORY:
-            raise ArchiveError(f"The root entry {shown(member.name)} must be a directory, not a {member.kind.label}.")
-        usual_device = member.kind is Kind.CHARACTER_DEVICE and USUAL_DEVICES.get(path) == member.device
-        if usual_device:
-            self._left_out.add(path)
-        if not path or usual_device:
+            raise ArchiveError(
+                f"The root entry {format_name(member.name)} must be a directory, not a {member.kind.label}."
+            )
+        is_standard_device = member.kind is Kind.CHARACTER_DEVICE and STANDARD_DEVICES.get(path) == member.device
+        if is_standard_device:
+            self._skipped.add(path)
+        if not path or is_standard_device:
             return
-        with naming(member.name):
-            path = self._behind_links(path)
-            if member.kind in LEFT_OUT or (
-                member.kind is Kind.HARD_LINK and self._is_left_out(self._target_of(member))
+        with wrap_os_errors(member.name):
+            path = self._resolve_parents(path)
+            if member.kind in SKIPPED_KINDS or (
+                member.kind is Kind.HARD_LINK and self._is_skipped(self._target_of(member))
             ):
                 self.notes.add(DEVICES_NOTE, path)
                 self._remove(path)
-                self._left_out.add(path)
+                self._skipped.add(path)
                 return
             self._create_parents(path)
             self._create(path, member)
         if max(member.uid, member.gid) > CONTAINER_ID_MAX and member.kind is not Kind.HARD_LINK:
             self.notes.add(OWNERS_NOTE, path)
-        if member.is_curtailed:
+        if member.has_dropped_attributes:
             self.notes.add(ATTRIBUTES_NOTE, path)
 
     def finish(self) -> list[Entry]:
         """Add the mount points that are missing, set the directories' attributes and return what is there."""
         if not self._nodes:
             raise ArchiveError("The archive contains no files.")
-        if folder := self.folder_with_all():
-            self.notes.add(WRAPPED_NOTE, folder)
+        if directory := self.find_nested_root():
+            self.notes.add(WRAPPED_NOTE, directory)
         self._create_mount_points()
         for path in sorted(self._nodes, reverse=True):
             node = self._nodes[path]
             if node.kind is Kind.DIRECTORY:
-                with naming(path):
+                with wrap_os_errors(path):
                     self._set_attributes(path, node, node.mode & 0o1777 | 0o700)
         os.chmod(self._root, 0o755)  # noqa: S103 - the root of a container's file system; the store around it is closed
         os.utime(self._root, (0, 0))
         return self._entries()
 
-    def folder_with_all(self) -> bytes:
+    def find_nested_root(self) -> bytes:
         """Return the folder that looks like a root while the root does not, b"" where there is none."""
-        top = self._names.get(b"", {})
-        if USUAL & top.keys():
+        top = self._children.get(b"", {})
+        if TYPICAL_ROOT_NAMES & top.keys():
             return b""
-        return next((name for name in top if len(USUAL & self._names.get(name, {}).keys()) >= USUAL_MIN), b"")
+        return next(
+            (
+                name
+                for name in top
+                if len(TYPICAL_ROOT_NAMES & self._children.get(name, {}).keys()) >= TYPICAL_ROOT_NAMES_MIN
+            ),
+            b"",
+        )
 
-    def _behind_links(self, path: bytes) -> bytes:
+    def _resolve_parents(self, path: bytes) -> bytes:
         """Return where an entry is to be: its own name, in the directory that the links above it lead to."""
-        folder, _, name = path.rpartition(b"/")
-        if not folder or self._is_directory(folder):  # no link is in the path of what is there
+        directory, _, name = path.rpartition(b"/")
+        if not directory or self._is_directory(directory):  # no link is in the path of what is there
             return path
-        real = follow(folder, self._target_at)
+        real = resolve_symlinks(directory, self._target_at)
         if real is None:
-            raise ArchiveError(f"The path {shown(path)} contains a symlink loop.")
-        return checked_path(real + b"/" + name, self._bounds)
+            raise ArchiveError(f"The path {format_name(path)} contains a symlink loop.")
+        return normalize_path(real + b"/" + name, self._bounds)
 
     def _target_of(self, hard_link: Member) -> bytes:
-        return self._behind_links(checked_path(hard_link.target, self._bounds))
+        return self._resolve_parents(normalize_path(hard_link.target, self._bounds))
 
-    def _is_left_out(self, path: bytes) -> bool:
-        return path in self._left_out and path not in self._nodes
+    def _is_skipped(self, path: bytes) -> bool:
+        return path in self._skipped and path not in self._nodes
 
     def _target_at(self, path: bytes) -> bytes | None:
         node = self._nodes.get(path)
@@ -205,18 +214,20 @@ class RootfsBuilder:
                 self._count_entry(path)
                 self._create(parent, Member(parent, Kind.DIRECTORY))
             elif node.kind is not Kind.DIRECTORY:
-                raise ArchiveError(f"Cannot create {shown(path)}: its parent {shown(parent)} is a {node.kind.label}.")
+                raise ArchiveError(
+                    f"Cannot create {format_name(path)}: its parent {format_name(parent)} is a {node.kind.label}."
+                )
             end = path.find(b"/", end + 1)
 
     def _create(self, path: bytes, member: Member) -> None:
-        known = self._nodes.get(path)
-        if known is not None and known.kind is Kind.DIRECTORY and member.kind is Kind.DIRECTORY:
-            self._keep(path, _node_of(member))
+        existing = self._nodes.get(path)
+        if existing is not None and existing.kind is Kind.DIRECTORY and member.kind is Kind.DIRECTORY:
+            self._record(path, _node_of(member))
             return
         self._remove(path)
         if member.kind is Kind.DIRECTORY:
             os.mkdir(self._on_disk(path), 0o700)
-            self._keep(path, _node_of(member))
+            self._record(path, _node_of(member))
         elif member.kind is Kind.FILE:
             self._create_file(path, member)
         elif member.kind is Kind.SYMLINK:
@@ -226,14 +237,14 @@ class RootfsBuilder:
         else:
             self._create_fifo(path, member)
 
-    def _keep(self, path: bytes, node: Node) -> None:
+    def _record(self, path: bytes, node: Inode) -> None:
         self._nodes[path] = node
-        folder, _, name = path.rpartition(b"/")
-        self._names.setdefault(folder, {})[name] = None
+        directory, _, name = path.rpartition(b"/")
+        self._children.setdefault(directory, {})[name] = None
 
     def _remove(self, path: bytes, spared: Container[bytes] = ()) -> bool:
         """Remove everything at and below a path, except some paths; return whether nothing is left there."""
-        inside = [joined(path, name) for name in self._names.get(path, ())]
+        inside = [join_path(path, name) for name in self._children.get(path, ())]
         left = [each for each in inside if not self._remove(each, spared)]
         node = self._nodes.get(path)
         if node is None:
@@ -241,38 +252,40 @@ class RootfsBuilder:
         if left or path in spared:
             return False
         (os.rmdir if node.kind is Kind.DIRECTORY else os.unlink)(self._on_disk(path))
-        folder, _, name = path.rpartition(b"/")
+        directory, _, name = path.rpartition(b"/")
         del self._nodes[path]
-        del self._names[folder][name]
-        self._names.pop(path, None)
+        del self._children[directory][name]
+        self._children.pop(path, None)
         return True
 
     def _create_file(self, path: bytes, member: Member) -> None:
         node = _node_of(member)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-        with held(os.open(self._on_disk(path), flags, 0o600)) as file_fd:
+        with closing_fd(os.open(self._on_disk(path), flags, 0o600)) as file_fd:
             for chunk in member.content:
                 self._count_bytes(path, len(chunk))
                 node.size_bytes += len(chunk)
                 _write_all(file_fd, chunk)
             os.truncate(file_fd, node.size_bytes)
             self._set_file_attributes(file_fd, node)
-        self._keep(path, node)
+        self._record(path, node)
 
     def _count_entry(self, name: bytes) -> None:
         self._total_entries += 1
         if self._total_entries > self._bounds.entries_max:
-            raise ArchiveError(f"The archive has more than {self._bounds.entries_max} entries (at {shown(name)}).")
+            raise ArchiveError(
+                f"The archive has more than {self._bounds.entries_max} entries (at {format_name(name)})."
+            )
 
     def _count_bytes(self, path: bytes, count: int) -> None:
         self._total_bytes += count
         if self._total_bytes > self._bounds.total_bytes_max:
-            most = self._bounds.total_bytes_max
+            limit = self._bounds.total_bytes_max
             raise ArchiveError(
-                f"The files exceed the limit of {most} bytes set by images.disk_bytes_max (at {shown(path)})."
+                f"The files exceed the limit of {limit} bytes set by images.disk_bytes_max (at {format_name(path)})."
             )
 
-    def _set_file_attributes(self, file_fd: int, node: Node) -> None:
+    def _set_file_attributes(self, file_fd: int, node: Inode) -> None:
         if self._privileged:
             os.fchown(file_fd, *_owners_on_disk(node))
             os.fchmod(file_fd, node.mode)
@@ -285,7 +298,8 @@ class RootfsBuilder:
     def _create_symlink(self, path: bytes, member: Member) -> None:
         if not 0 < len(member.target) <= self._bounds.path_bytes_max or b"\0" in member.target:
             raise ArchiveError(
-                f"The target of symlink {shown(path)} must have 1 to {self._bounds.path_bytes_max} bytes and no NUL "
+                f"The target of symlink {format_name(path)} must have 1 to {self._bounds.path_bytes_max} bytes and no "
+                "NUL "
                 "byte."
             )
         node = _node_of(member)
@@ -294,24 +308,24 @@ class RootfsBuilder:
         if self._privileged:
             os.chown(on_disk, *_owners_on_disk(node), follow_symlinks=False)
         os.utime(on_disk, (node.mtime_s, node.mtime_s), follow_symlinks=False)
-        self._keep(path, node)
+        self._record(path, node)
 
     def _create_fifo(self, path: bytes, member: Member) -> None:
         node = _node_of(member)
         os.mkfifo(self._on_disk(path), 0o600)
         self._set_attributes(path, node, node.mode & 0o777 | 0o600)
-        self._keep(path, node)
+        self._record(path, node)
 
     def _create_hard_link(self, path: bytes, member: Member) -> None:
         target = self._target_of(member)
         node = self._nodes.get(target)
         if node is None or node.kind is Kind.DIRECTORY:
             problem = "is a directory" if node else "is not an earlier entry of the archive"
-            raise ArchiveError(f"{shown(path)} is a hard link to {shown(member.target)}, which {problem}.")
+            raise ArchiveError(f"{format_name(path)} is a hard link to {format_name(member.target)}, which {problem}.")
         os.link(self._on_disk(target), self._on_disk(path), follow_symlinks=False)
-        self._keep(path, node)
+        self._record(path, node)
 
-    def _set_attributes(self, path: bytes, node: Node, unprivileged_mode: int) -> None:
+    def _set_attributes(self, path: bytes, node: Inode, unprivileged_mode: int) -> None:
         """Of what is no link and can't be opened."""
         on_disk = self._on_disk(path)
         if self._privileged:
@@ -321,17 +335,18 @@ class RootfsBuilder:
 
     def _create_mount_points(self) -> None:
         for name, mode in MOUNT_DIRECTORIES.items():
-            path = self._behind_links(name)
+            path = self._resolve_parents(name)
             node = self._nodes.get(path)
             if node is None:
                 self.add(Member(path, Kind.DIRECTORY, mode))
-            elif node.kind is not Kind.DIRECTORY and (node.kind is not Kind.SYMLINK or path in NO_LINKS):
+            elif node.kind is not Kind.DIRECTORY and (node.kind is not Kind.SYMLINK or path in REQUIRED_DIRECTORIES):
                 raise ArchiveError(
-                    f"{shown(path)} is a {node.kind.label}. It must be a directory, because containers use it as a "
+                    f"{format_name(path)} is a {node.kind.label}. It must be a directory, because containers use it "
+                    "as a "
                     "mount point."
                 )
         for name in MOUNT_FILES:
-            path = self._behind_links(name)
+            path = self._resolve_parents(name)
             node = self._nodes.get(path)
             if node is not None and node.kind is Kind.SYMLINK:
                 # Usual for resolv.conf, and nothing could be mounted there.
@@ -340,7 +355,7 @@ class RootfsBuilder:
             if node is None:
                 self.add(Member(path, Kind.FILE, 0o644))
             elif node.kind is not Kind.FILE:
-                raise ArchiveError(f"{shown(path)} is a {node.kind.label}. It must be a regular file.")
+                raise ArchiveError(f"{format_name(path)} is a {node.kind.label}. It must be a regular file.")
 
     def _entries(self) -> list[Entry]:
         first_path: dict[int, bytes] = {}
@@ -355,9 +370,9 @@ class RootfsBuilder:
         return self._root + b"/" + path
 
 
-def joined(folder: bytes, name: bytes) -> bytes:
+def join_path(directory: bytes, name: bytes) -> bytes:
     """Return the path of what is called so in a directory, b"" for the root."""
-    return folder + b"/" + name if folder else name
+    return directory + b"/" + name if directory else name
 
 
 def _capability_on_disk(capability: bytes) -> bytes:
@@ -370,7 +385,7 @@ def _capability_on_disk(capability: bytes) -> bytes:
     return bytes([capability[0] & ~1]) + capability[1:]
 
 
-def _owners_on_disk(node: Node) -> tuple[int, int]:
+def _owners_on_disk(node: Inode) -> tuple[int, int]:
     uid, gid = (each if each <= CONTAINER_ID_MAX else NOBODY for each in (node.uid, node.gid))
     return uid, gid
 
@@ -385,9 +400,9 @@ def _write_all(file_fd: int, chunk: bytes) -> None:
 
 
 @contextmanager
-def naming(name: bytes) -> Iterator[None]:
+def wrap_os_errors(name: bytes) -> Iterator[None]:
     """Turn the operating system's refusal into one that names the entry."""
     try:
         yield
     except OSError as error:
-        raise not_stored(shown(name), error) from error
+        raise storage_error(format_name(name), error) from error

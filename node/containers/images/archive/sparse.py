@@ -9,8 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
-from node.containers.images.archive.entries import shown
-from node.containers.images.archive.tar_header import SPARSE_MAJOR, SPARSE_MAP, SPARSE_SIZES, attribute, number
+from node.containers.images.archive.entries import format_name
+from node.containers.images.archive.tar_header import (
+    SPARSE_MAJOR,
+    SPARSE_MAP,
+    SPARSE_SIZES,
+    numeric_attribute,
+    parse_number,
+)
 from node.containers.images.errors import ArchiveError
 
 SEGMENTS_MAX = 100_000
@@ -28,7 +34,7 @@ def is_sparse(type_flag: bytes, attributes: dict[bytes, bytes]) -> bool:
 
 def size_of(block: bytes, attributes: dict[bytes, bytes], name: bytes) -> int:
     key = next((key for key in SPARSE_SIZES if key in attributes), SPARSE_SIZES[0])
-    return attribute(attributes, key, block[483:495], name)
+    return numeric_attribute(attributes, key, block[483:495], name)
 
 
 def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segment]:
@@ -46,8 +52,8 @@ def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segme
 def _fields(text: bytes, name: bytes) -> Iterator[int]:
     for start in range(0, len(text), 24):
         if text[start]:  # unused ones are empty
-            yield number(text[start : start + 12], "sparse map", name)
-            yield number(text[start + 12 : start + 24], "sparse map", name)
+            yield parse_number(text[start : start + 12], "sparse map", name)
+            yield parse_number(text[start + 12 : start + 24], "sparse map", name)
 
 
 def read_pax_map(attributes: dict[bytes, bytes], next_block: NextBlock, name: bytes) -> list[Segment]:
@@ -71,30 +77,32 @@ def _lines(next_block: NextBlock, name: bytes) -> Iterator[bytes]:
 
 def _decimal(word: bytes, name: bytes) -> int:
     if not word.isdigit() or len(word) > 20:
-        raise ArchiveError(f"The sparse map of {shown(name)} is damaged.")
+        raise ArchiveError(f"The sparse map of {format_name(name)} is damaged.")
     return int(word)
 
 
 def _check_count(segments: int, name: bytes) -> None:
     if segments > SEGMENTS_MAX:
-        raise ArchiveError(f"The sparse file {shown(name)} has more than {SEGMENTS_MAX} segments.")
+        raise ArchiveError(f"The sparse file {format_name(name)} has more than {SEGMENTS_MAX} segments.")
 
 
 def _pairs(numbers: Sequence[int]) -> list[Segment]:
     return list(zip(numbers[::2], numbers[1::2], strict=False))
 
 
-def filled(
+def expand(
     segments: Sequence[Segment], size_bytes: int, data: Callable[[int], Iterator[bytes]], name: bytes
 ) -> Iterator[bytes]:
     """Yield a file's content, with zeros for its holes; `data` gives the next so many bytes of the tar."""
-    at = 0
+    position = 0
     for offset, length in (*segments, (size_bytes, 0)):
-        if offset < at or offset + length > size_bytes:
-            raise ArchiveError(f"The sparse map of {shown(name)} does not match the file's size of {size_bytes} bytes.")
-        yield from _zeros(offset - at)
+        if offset < position or offset + length > size_bytes:
+            raise ArchiveError(
+                f"The sparse map of {format_name(name)} does not match the file's size of {size_bytes} bytes."
+            )
+        yield from _zeros(offset - position)
         yield from data(length)
-        at = offset + length
+        position = offset + length
 
 
 def _zeros(count: int) -> Iterator[bytes]:

@@ -8,14 +8,14 @@ from __future__ import annotations
 import re
 
 from node.containers.images.archive.canonical_tar import CONFIG_RECORD
-from node.containers.images.archive.entries import shown
+from node.containers.images.archive.entries import format_name
 from node.containers.images.errors import ArchiveError
 
 CAPABILITY = b"SCHILY.xattr.security.capability"
 SPARSE_MAP, SPARSE_MAJOR = b"GNU.sparse.map", b"GNU.sparse.major"
 SPARSE_SIZES = (b"GNU.sparse.realsize", b"GNU.sparse.size")
 SPARSE_NAME = b"GNU.sparse.name"
-LOST = (b"SCHILY.acl.", b"SCHILY.xattr.user.", b"SCHILY.xattr.system.")
+DROPPED_PREFIXES = (b"SCHILY.acl.", b"SCHILY.xattr.user.", b"SCHILY.xattr.system.")
 """How the names of attributes begin that mean something to people, and that images don't keep."""
 
 # All else is dropped while reading, so that headers cannot pile up in memory.
@@ -33,7 +33,7 @@ _PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]*))?")
 def checksum_matches(block: bytes) -> bool:
     """Whether a block is a header."""
     try:
-        expected = number(block[148:156], "checksum")
+        expected = parse_number(block[148:156], "checksum")
     except ArchiveError:
         return False
     summed = block[:148] + b" " * 8 + block[156:]
@@ -41,27 +41,27 @@ def checksum_matches(block: bytes) -> bool:
     return expected == sum(summed) or expected == sum(summed) - 256 * sum(byte > 127 for byte in summed)
 
 
-def number(text: bytes, field: str, name: bytes = b"") -> int:
+def parse_number(text: bytes, field: str, name: bytes = b"") -> int:
     """Read a number in octal digits or base 256."""
     if text[0] in (0x80, 0xFF):
         return int.from_bytes(bytes([text[0] & 0x7F if text[0] == 0x80 else 0xFF]) + text[1:], "big", signed=True)
     digits = text.strip(b" \0").partition(b"\0")[0]
     if digits.strip(b"01234567"):
         raise ArchiveError(
-            f"{shown(name) + ': ' if name else ''}The {field} field of a tar header is not a number: {text!r}."
+            f"{format_name(name) + ': ' if name else ''}The {field} field of a tar header is not a number: {text!r}."
         )
     return int(digits or b"0", 8)
 
 
-def attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: bytes) -> int:
+def numeric_attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: bytes) -> int:
     """Read a number from the extended header's record, or where there is none from the header's own field."""
     value = attributes.get(key)
     if not value:
-        return number(text, key.decode(), name)
+        return parse_number(text, key.decode(), name)
     match = _PAX_NUMBER.fullmatch(value)
     if match is None:
         raise ArchiveError(
-            f"The {key.decode()} record in the extended header of {shown(name)} is not a number: {value[:40]!r}."
+            f"The {key.decode()} record in the extended header of {format_name(name)} is not a number: {value[:40]!r}."
         )
     # Downwards, as the whole seconds of a file's time are counted.
     return int(match[1]) - (value.startswith(b"-") and bool((match[2] or b"").strip(b"0")))
@@ -87,8 +87,8 @@ def pax_records(text: bytes) -> dict[bytes, bytes]:
             raise ArchiveError("An extended tar header is damaged.")
         if key in _RECORDS:
             records[key] = value
-        elif key.startswith(LOST):
-            records[LOST[0]] = key
+        elif key.startswith(DROPPED_PREFIXES):
+            records[DROPPED_PREFIXES[0]] = key
         elif key in _SPARSE_PIECE:
             pieces.append(value)
         start = end

@@ -11,15 +11,15 @@ from typing import Protocol
 
 from node.containers.images.archive import sparse
 from node.containers.images.archive.canonical_tar import CONFIG_RECORD
-from node.containers.images.archive.entries import Kind, Member, shown
+from node.containers.images.archive.entries import Kind, Member, format_name
 from node.containers.images.archive.tar_header import (
     CAPABILITY,
-    LOST,
+    DROPPED_PREFIXES,
     SPARSE_NAME,
-    attribute,
     checksum_matches,
     name_of,
-    number,
+    numeric_attribute,
+    parse_number,
     pax_records,
 )
 from node.containers.images.errors import ArchiveError
@@ -50,7 +50,7 @@ _KINDS = {
 class ByteSource(Protocol):
     """What a tar is read from: fewer bytes than asked only at the end."""
 
-    def read(self, size: int, /) -> bytes:
+    def from_metadata(self, size: int, /) -> bytes:
         """Return the next `size` bytes."""
         ...
 
@@ -93,25 +93,25 @@ class TarReader:
     def _next_header(self) -> bytes | None:
         self._skip(self._unread_bytes)
         self._unread_bytes = 0
-        block = self._source.read(BLOCK_BYTES)
+        block = self._source.from_metadata(BLOCK_BYTES)
         if not block.strip(b"\0") and (len(block) == BLOCK_BYTES or not (block or self._needs_end_mark)):
             return None
         if len(block) < BLOCK_BYTES and not self._first:
             raise ArchiveError("The tar archive is truncated: its end marker is missing.")
         if len(block) < BLOCK_BYTES or not checksum_matches(block):
-            place = (
+            problem = (
                 "The file is not a tar archive"
                 if self._first
                 else "The tar archive is damaged: a header has a wrong checksum"
             )
             raise ArchiveError(
-                f"{place}. Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
+                f"{problem}. Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
             )
         self._first = False
         return block
 
     def _read_extended(self, block: bytes, attributes: dict[bytes, bytes]) -> None:
-        size_bytes = number(block[124:136], "size")
+        size_bytes = parse_number(block[124:136], "size")
         if size_bytes > EXTENDED_HEADER_BYTES_MAX:
             raise ArchiveError(
                 f"An extended tar header is too large ({size_bytes} bytes). "
@@ -131,34 +131,34 @@ class TarReader:
         name = attributes.get(SPARSE_NAME) or attributes.get(b"path") or name_of(block)
         kind = _KINDS.get(block[156:157])
         if kind is None:
-            raise ArchiveError(f"{shown(name)} has the unsupported tar type {block[156:157]!r}.")
+            raise ArchiveError(f"{format_name(name)} has the unsupported tar type {block[156:157]!r}.")
         if kind is Kind.FILE and name.endswith(b"/"):
             kind = Kind.DIRECTORY  # how tar said it before there was a type for it
         member = Member(
             name=name,
             kind=kind,
-            mode=number(block[100:108], "mode", name) & 0o7777,
-            uid=attribute(attributes, b"uid", block[108:116], name),
-            gid=attribute(attributes, b"gid", block[116:124], name),
-            mtime_s=attribute(attributes, b"mtime", block[136:148], name),
+            mode=parse_number(block[100:108], "mode", name) & 0o7777,
+            uid=numeric_attribute(attributes, b"uid", block[108:116], name),
+            gid=numeric_attribute(attributes, b"gid", block[116:124], name),
+            mtime_s=numeric_attribute(attributes, b"mtime", block[136:148], name),
             target=attributes.get(b"linkpath") or block[157:257].partition(b"\0")[0],
             capability=attributes.get(CAPABILITY, b""),
-            is_curtailed=LOST[0] in attributes,
+            has_dropped_attributes=DROPPED_PREFIXES[0] in attributes,
         )
         if kind is Kind.FILE:
             self._begin_file(member, block, attributes)
         elif block[156:157] == LISTED_DIRECTORY:
-            size_bytes = number(block[124:136], "size", name)
+            size_bytes = parse_number(block[124:136], "size", name)
             self._unread_bytes = size_bytes + -size_bytes % BLOCK_BYTES
         elif kind in (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE):
-            member.device = (number(block[329:337], "device"), number(block[337:345], "device"))
+            member.device = (parse_number(block[329:337], "device"), parse_number(block[337:345], "device"))
         return member
 
     def _begin_file(self, member: Member, block: bytes, attributes: dict[bytes, bytes]) -> None:
         name = member.name
-        data_bytes = attribute(attributes, b"size", block[124:136], name)
+        data_bytes = numeric_attribute(attributes, b"size", block[124:136], name)
         if data_bytes < 0:
-            raise ArchiveError(f"{shown(name)} has a negative size in its tar header.")
+            raise ArchiveError(f"{format_name(name)} has a negative size in its tar header.")
         if not sparse.is_sparse(block[156:157], attributes):
             self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
             member.size_bytes, member.content = data_bytes, self._content(data_bytes)
@@ -170,7 +170,7 @@ class TarReader:
             self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
             segments = sparse.read_pax_map(attributes, self._next_data_block, name)
         member.size_bytes = sparse.size_of(block, attributes, name)
-        member.content = sparse.filled(segments, member.size_bytes, self._content, name)
+        member.content = sparse.expand(segments, member.size_bytes, self._content, name)
 
     def _next_data_block(self) -> bytes:
         if self._unread_bytes < BLOCK_BYTES:
@@ -191,11 +191,11 @@ class TarReader:
 
     def _read_to_end(self) -> None:
         # A compressed archive carries its checksum behind what the tar needs.
-        while self._source.read(CHUNK_BYTES):
+        while self._source.from_metadata(CHUNK_BYTES):
             pass
 
     def _read_exactly(self, size_bytes: int) -> bytes:
-        content = self._source.read(size_bytes)
+        content = self._source.from_metadata(size_bytes)
         if len(content) < size_bytes:
             raise ArchiveError("The tar archive is truncated: it ends in the middle of an entry.")
         return content

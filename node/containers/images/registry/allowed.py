@@ -26,7 +26,7 @@ HOST = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?(:[0-9]{1,5})?")
 MIRROR = re.compile(rf"{HOST.pattern}(/[a-z0-9][a-z0-9._-]*)*")
 PATTERN = re.compile(rf"(\*\.)?{HOST.pattern}")
 
-BESIDE_HUB = (
+HUB_REDIRECT_HOSTS = (
     "auth.docker.io",
     "production.cloudflare.docker.com",
     "production.cloudfront.docker.com",
@@ -61,9 +61,9 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
         """The authorities without what people wrote beside them."""
         return "\n".join(_CERTIFICATE.findall(self.authorities))
 
-    def may_send_to(self, address: str) -> bool:
+    def may_redirect_to(self, address: str) -> bool:
         """Whether it may send us to this host, with its port where that is not the usual one."""
-        known = (*self.beside, *(BESIDE_HUB if self.host == HUB else ()))
+        known = (*self.beside, *(HUB_REDIRECT_HOSTS if self.host == HUB else ()))
         return any(address == each or (each[0] == "*" and address.endswith(each[1:])) for each in known)
 
 
@@ -108,8 +108,8 @@ def _are_certificates(pem: str) -> bool:
     return True
 
 
-def _require(holds: object, field: str, value: object, expected: str) -> None:
-    if not holds:
+def _require(condition: object, field: str, value: object, expected: str) -> None:
+    if not condition:
         raise InvalidValue(field, value, f"{expected}")
 
 
@@ -118,10 +118,10 @@ _decode = msgspec.msgpack.Decoder(list[Registry]).decode
 
 def decode(data: bytes) -> list[Registry]:
     """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
-    return [each for each in _decode(data) if _is_sound(each)]
+    return [each for each in _decode(data) if _is_valid(each)]
 
 
-def _is_sound(registry: Registry) -> bool:
+def _is_valid(registry: Registry) -> bool:
     try:
         check(registry)
     except InvalidValue:
@@ -140,7 +140,7 @@ class AllowedRegistries(SharedMap[Registry]):
 
     def password(self, registry: Registry) -> str | None:
         """Return its user's password; None where it has none, or the key that it was sealed under is gone."""
-        content = self._box.open(registry.sealed, _whose(registry)) if registry.sealed else None
+        content = self._box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:
@@ -154,30 +154,30 @@ class AllowedRegistries(SharedMap[Registry]):
         known = self._entries.get(registry.host)
         sealed = known.sealed if known is not None and known.user == registry.user else b""
         if password is not None:
-            if not self._box.usable:
+            if not self._box.has_key:
                 raise InvalidValue(
                     "password",
                     "(hidden)",
                     "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
                 )
-            sealed = self._box.seal(password.encode(), _whose(registry))
+            sealed = self._box.encrypt(password.encode(), _encryption_context(registry))
         return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
 
     async def forbid(self, host: str) -> Registry:
         """Have a registry never be called again; NotFound. OSError with nothing changed."""
         if self.find(host) is None:
             raise NotFound(f"Registry {host} is not in the list of allowed registries.")
-        return await self.give(Registry(host, allowed=False))
+        return await self.put(Registry(host, allowed=False))
 
-    def seal_anew(self) -> bool:
+    def reencrypt(self) -> bool:
         """Have all passwords sealed under the key that seals now, before a former one goes; return whether any was."""
-        resealed = []
+        reencrypted = []
         for entry in self._entries.values():
             if (password := self.password(entry)) is not None:
-                sealed = self._box.seal(password.encode(), _whose(entry))
-                resealed.append(msgspec.structs.replace(entry, version=entry.version + 1, sealed=sealed))
-        return bool(self.merge(resealed))
+                sealed = self._box.encrypt(password.encode(), _encryption_context(entry))
+                reencrypted.append(msgspec.structs.replace(entry, version=entry.version + 1, sealed=sealed))
+        return bool(self.merge(reencrypted))
 
 
-def _whose(registry: Registry) -> str:
+def _encryption_context(registry: Registry) -> str:
     return f"{registry.host}\0{registry.user}"

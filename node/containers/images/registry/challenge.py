@@ -57,7 +57,7 @@ def _unix_s(date: str) -> float | None:
     try:
         from email.utils import parsedate_to_datetime  # it loads half of `email`, and is rarely needed
 
-        moment = parsedate_to_datetime(date)
-        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+        timestamp = parsedate_to_datetime(date)
+        return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
     except (ValueError, OverflowError):
         return None

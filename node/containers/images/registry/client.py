@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.http.trust import trusting
+from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
 from node.containers.images.reference import HUB, Origin, is_digest
@@ -39,12 +39,12 @@ STEPS_MAX = 12
 """The most intermediate answers to one request: logins, redirects, pauses."""
 PAUSE_S, TOKEN_LIFE_S = 1.0, 60.0
 TIMEOUT_S, READ_TIMEOUT_S = 10.0, 60.0
-TOO_MANY, LATER = 429, (408, 429, 500, 502, 503, 504)
+TOO_MANY_REQUESTS, RETRYABLE_STATUSES = 429, (408, 429, 500, 502, 503, 504)
 
 log = logs.get("registries")
 
 
-class _Place(msgspec.Struct, frozen=True):
+class _RegistryEndpoint(msgspec.Struct, frozen=True):
     """Where a repository can be read: the registry itself or a mirror of it."""
 
     registry: Registry
@@ -60,7 +60,7 @@ class RegistryClient:
     def __init__(self, allowed: AllowedRegistries, node: str = "") -> None:
         """`node`: this node's name, for errors about registries that other nodes may still reach."""
         self._allowed = allowed
-        self.asker = f" (from node {node})" if node else ""
+        self.node_suffix = f" (from node {node})" if node else ""
         self._clients: dict[str, tuple[Registry, httpx.AsyncClient]] = {}
         self._tokens: dict[tuple[str, str], tuple[str, float]] = {}
 
@@ -74,58 +74,62 @@ class RegistryClient:
 
     async def check(self, registry: Registry) -> None:
         """Check that a registry accepts our login; RegistryRefused, RegistryUnavailable."""
-        response = await self._ask(_Place(registry, _address(registry), ""), "GET", "", {}, patience_s=10.0)
+        response = await self._request(
+            _RegistryEndpoint(registry, _address(registry), ""), "GET", "", {}, retry_for_s=10.0
+        )
         await response.aclose()
 
-    async def digest(self, origin: Origin, tag: str, patience_s: float) -> str:
-        async with self._opened(origin, f"manifests/{tag}", {"accept": MANIFEST_TYPES}, "HEAD", patience_s) as answer:
-            told = str(answer.headers.get("docker-content-digest", ""))
-            if is_digest(told):
-                return told
-        return "sha256:" + hashlib.sha256(await self.manifest(origin, tag, patience_s)).hexdigest()
+    async def digest(self, origin: Origin, tag: str, retry_for_s: float) -> str:
+        async with self._open(origin, f"manifests/{tag}", {"accept": MANIFEST_TYPES}, "HEAD", retry_for_s) as response:
+            reported_digest = str(response.headers.get("docker-content-digest", ""))
+            if is_digest(reported_digest):
+                return reported_digest
+        return "sha256:" + hashlib.sha256(await self.manifest(origin, tag, retry_for_s)).hexdigest()
 
-    async def manifest(self, origin: Origin, reference: str, patience_s: float) -> bytes:
+    async def manifest(self, origin: Origin, reference: str, retry_for_s: float) -> bytes:
         """Return a manifest by tag or digest, not checked yet."""
         headers = {"accept": MANIFEST_TYPES}
-        async with self._opened(origin, f"manifests/{reference}", headers, "GET", patience_s) as answer:
-            return await _read(answer, MANIFEST_BYTES_MAX)
+        async with self._open(origin, f"manifests/{reference}", headers, "GET", retry_for_s) as response:
+            return await _read(response, MANIFEST_BYTES_MAX)
 
-    async def blob(self, origin: Origin, digest: str, offset: int, patience_s: float) -> AsyncIterator[bytes]:
+    async def blob(self, origin: Origin, digest: str, offset: int, retry_for_s: float) -> AsyncIterator[bytes]:
         """Yield a blob from an offset on, not checked yet."""
         headers = {"accept-encoding": "identity"} | ({"range": f"bytes={offset}-"} if offset else {})
-        async with self._opened(origin, f"blobs/{digest}", headers, "GET", patience_s) as answer:
-            skipped = 0 if answer.status_code == httpx.codes.PARTIAL_CONTENT else offset
+        async with self._open(origin, f"blobs/{digest}", headers, "GET", retry_for_s) as response:
+            skipped = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
             try:
-                async for chunk in answer.aiter_raw():
+                async for chunk in response.aiter_raw():
                     if len(chunk) > skipped:
                         yield chunk[skipped:]
                     skipped = max(0, skipped - len(chunk))
             except httpx.HTTPError as error:
-                raise RegistryUnavailable(f"The download from registry {origin.host} failed: {_why(error)}.") from error
+                raise RegistryUnavailable(
+                    f"The download from registry {origin.host} failed: {_error_message(error)}."
+                ) from error
 
     # --- one question
 
     @asynccontextmanager
-    async def _opened(
-        self, origin: Origin, path: str, headers: Mapping[str, str], method: str, patience_s: float
+    async def _open(
+        self, origin: Origin, path: str, headers: Mapping[str, str], method: str, retry_for_s: float
     ) -> AsyncIterator[httpx.Response]:
         """Ask the mirrors, then the registry itself, whose word is the last."""
-        *mirrors, last = self._places(origin)
+        *mirrors, last = self._endpoints(origin)
         response = None
-        for place in mirrors:
+        for endpoint in mirrors:
             try:
-                response = await self._ask(place, method, path, headers, patience_s=PAUSE_S)
+                response = await self._request(endpoint, method, path, headers, retry_for_s=PAUSE_S)
                 break
             except (RegistryRefused, RegistryUnavailable) as error:
-                log.info("request to a mirror failed", mirror=place.address, what=path, why=str(error))
-        response = response or await self._ask(last, method, path, headers, patience_s)
+                log.info("request to a mirror failed", mirror=endpoint.address, what=path, why=str(error))
+        response = response or await self._request(last, method, path, headers, retry_for_s)
         try:
             yield response
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                 await response.aclose()
 
-    def _places(self, origin: Origin) -> Iterator[_Place]:
+    def _endpoints(self, origin: Origin) -> Iterator[_RegistryEndpoint]:
         registry = self._allowed.find(origin.host)
         if registry is None:
             raise RegistryRefused(
@@ -133,53 +137,53 @@ class RegistryClient:
             )
         for mirror in registry.mirrors:
             host, slash, path = mirror.partition("/")
-            yield _Place(self._allowed.find(host) or Registry(host), host, path + slash + origin.repository)
-        yield _Place(registry, _address(registry), origin.repository)
+            yield _RegistryEndpoint(self._allowed.find(host) or Registry(host), host, path + slash + origin.repository)
+        yield _RegistryEndpoint(registry, _address(registry), origin.repository)
 
-    async def _ask(
-        self, place: _Place, method: str, path: str, headers: Mapping[str, str], patience_s: float
+    async def _request(
+        self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str], retry_for_s: float
     ) -> httpx.Response:
         """Return the answer, its body not read yet: after a login, behind redirects, and as soon as it has time."""
-        url, until_s = place.url(path), trio.current_time() + patience_s
-        authorization = self._token(place)
-        asked = False
+        url, until_s = endpoint.url(path), trio.current_time() + retry_for_s
+        authorization = self._token(endpoint)
+        has_authenticated = False
         for step in range(STEPS_MAX):
-            own = url.netloc == place.url("").netloc
-            sent = {**headers, "authorization": authorization} if authorization and own else dict(headers)
-            response = await self._send(place.registry, method, url, sent)
+            is_same_host = url.netloc == endpoint.url("").netloc
+            sent = {**headers, "authorization": authorization} if authorization and is_same_host else dict(headers)
+            response = await self._send(endpoint.registry, method, url, sent)
             if response.is_success:
                 return response
             try:
-                if response.status_code == httpx.codes.UNAUTHORIZED and own and not asked:
-                    asked, authorization = True, await self._authorize(place, response)
+                if response.status_code == httpx.codes.UNAUTHORIZED and is_same_host and not has_authenticated:
+                    has_authenticated, authorization = True, await self._authorize(endpoint, response)
                 elif response.has_redirect_location:
-                    url = _followed(place, url, response)
-                elif response.status_code in LATER:
-                    await _pause(place, response, step, until_s)
+                    url = _redirect_target(endpoint, url, response)
+                elif response.status_code in RETRYABLE_STATUSES:
+                    await _pause(endpoint, response, step, until_s)
                 else:
-                    raise await _refusal(place, path, response)
+                    raise await _refusal(endpoint, path, response)
             finally:
                 await response.aclose()
-        raise RegistryUnavailable(f"Registry {place.address} sent no final response after {STEPS_MAX} requests.")
+        raise RegistryUnavailable(f"Registry {endpoint.address} sent no final response after {STEPS_MAX} requests.")
 
     async def _send(self, registry: Registry, method: str, url: httpx.URL, headers: dict[str, str]) -> httpx.Response:
         client = await self._client(registry)
         try:
             return await client.send(client.build_request(method, url, headers=headers), stream=True)
         except httpx.HTTPError as error:
-            why, host = _why(error), registry.host
-            if "CERTIFICATE_VERIFY_FAILED" in why:
+            reason, host = _error_message(error), registry.host
+            if "CERTIFICATE_VERIFY_FAILED" in reason:
                 hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
-                raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {why}. {hint}") from error
-            if "SSL" in why:
-                why += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
-            raise RegistryUnavailable(f"Cannot reach registry {host}{self.asker}: {why}.") from error
+                raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
+            if "SSL" in reason:
+                reason += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
+            raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.") from error
 
     async def _client(self, registry: Registry) -> httpx.AsyncClient:
         known = self._clients.get(registry.host)
         if known is not None and known[0] == registry:
             return known[1]
-        context = trusting()
+        context = client_tls_context()
         if registry.authorities:
             context.load_verify_locations(cadata=registry.certificates)
         client = httpx.AsyncClient(verify=context, timeout=httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S))
@@ -191,15 +195,15 @@ class RegistryClient:
 
     # --- authentication
 
-    def _token(self, place: _Place) -> str:
-        token, until_s = self._tokens.get((place.address, place.repository), ("", 0.0))
+    def _token(self, endpoint: _RegistryEndpoint) -> str:
+        token, until_s = self._tokens.get((endpoint.address, endpoint.repository), ("", 0.0))
         return token if until_s > trio.current_time() else ""
 
-    async def _authorize(self, place: _Place, response: httpx.Response) -> str:
+    async def _authorize(self, endpoint: _RegistryEndpoint, response: httpx.Response) -> str:
         challenge = best_challenge(response.headers.get_list("www-authenticate"))
         if challenge is None:
-            raise await _refusal(place, place.repository, response)
-        registry, life_s = place.registry, 3600.0
+            raise await _refusal(endpoint, endpoint.repository, response)
+        registry, life_s = endpoint.registry, 3600.0
         login = ""
         if registry.user:
             password = self._allowed.password(registry)
@@ -210,32 +214,36 @@ class RegistryClient:
                 )
             login = basic(registry.user, password)
         if challenge.scheme == "bearer":
-            login, life_s = await self._bearer(place, challenge, login)
+            login, life_s = await self._bearer(endpoint, challenge, login)
         elif not login:
-            raise await _refusal(place, place.repository, response)
-        self._tokens[place.address, place.repository] = login, trio.current_time() + life_s
+            raise await _refusal(endpoint, endpoint.repository, response)
+        self._tokens[endpoint.address, endpoint.repository] = login, trio.current_time() + life_s
         return login
 
-    async def _bearer(self, place: _Place, challenge: Challenge, login: str) -> tuple[str, float]:
+    async def _bearer(self, endpoint: _RegistryEndpoint, challenge: Challenge, login: str) -> tuple[str, float]:
         """Get a token from where the registry says, if it may say so."""
         realm = httpx.URL(challenge.parameters.get("realm", ""))
-        _require_allowed(place, realm)
+        _require_allowed(endpoint, realm)
         # Some registries have a word of their own for what may be done, and want it back.
-        scopes = [challenge.parameters.get("scope", ""), place.repository and f"repository:{place.repository}:pull"]
-        asked = {"service": [challenge.parameters.get("service", "")], "scope": list(dict.fromkeys(scopes))}
-        url = realm.copy_merge_params({key: list(filter(None, values)) for key, values in asked.items()})
-        response = await self._send(place.registry, "GET", url, {"authorization": login} if login else {})
+        scopes = [
+            challenge.parameters.get("scope", ""),
+            endpoint.repository and f"repository:{endpoint.repository}:pull",
+        ]
+        parameters = {"service": [challenge.parameters.get("service", "")], "scope": list(dict.fromkeys(scopes))}
+        url = realm.copy_merge_params({key: list(filter(None, values)) for key, values in parameters.items()})
+        response = await self._send(endpoint.registry, "GET", url, {"authorization": login} if login else {})
         try:
-            if response.status_code in LATER:
+            if response.status_code in RETRYABLE_STATUSES:
                 raise RegistryUnavailable(
-                    f"Registry {place.address} is temporarily unable to issue a token (status {response.status_code})."
+                    f"Registry {endpoint.address} is temporarily unable to issue a token (status "
+                    f"{response.status_code})."
                 )
             if not response.is_success:
-                raise await _refusal(place, place.repository, response)
+                raise await _refusal(endpoint, endpoint.repository, response)
             token = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Token)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise RegistryRefused(
-                f"Registry {place.address}: {realm.host} did not return a valid token: {error}."
+                f"Registry {endpoint.address}: {realm.host} did not return a valid token: {error}."
             ) from None
         finally:
             await response.aclose()
@@ -248,68 +256,70 @@ class _Token(msgspec.Struct):
     expires_in: float = TOKEN_LIFE_S
 
 
-class _Trouble(msgspec.Struct):
+class _RegistryErrorDetail(msgspec.Struct):
     message: str = ""
     code: str = ""
 
 
 class _Errors(msgspec.Struct):
-    errors: list[_Trouble]
+    errors: list[_RegistryErrorDetail]
 
 
 def _address(registry: Registry) -> str:
     return HUB_ADDRESS if registry.host == HUB else registry.host
 
 
-def _followed(place: _Place, url: httpx.URL, response: httpx.Response) -> httpx.URL:
+def _redirect_target(endpoint: _RegistryEndpoint, url: httpx.URL, response: httpx.Response) -> httpx.URL:
     target = url.join(response.headers["location"])
-    _require_allowed(place, target)
+    _require_allowed(endpoint, target)
     return target
 
 
-def _require_allowed(place: _Place, target: httpx.URL) -> None:
+def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
     """Raise RegistryRefused unless the registry may send us there."""
     address = target.netloc.decode("ascii", "replace")
-    own = place.url("")
-    secure = target.scheme == "https" or (place.registry.plain_http and target.scheme == "http")
-    if secure and (target.netloc == own.netloc or place.registry.may_send_to(address)):
+    base_url = endpoint.url("")
+    secure = target.scheme == "https" or (endpoint.registry.plain_http and target.scheme == "http")
+    if secure and (target.netloc == base_url.netloc or endpoint.registry.may_redirect_to(address)):
         return
     where = f"{target.scheme}://{address}"[:200]
     raise RegistryRefused(
-        f"Registry {place.registry.host} redirects to {where}, which is not allowed. "
-        f"An operator can run `fofoca registry allow {place.registry.host} --beside {address[:200]}`."
+        f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed. "
+        f"An operator can run `fofoca registry allow {endpoint.registry.host} --beside {address[:200]}`."
     )
 
 
-async def _pause(place: _Place, response: httpx.Response, step: int, until_s: float) -> None:
+async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: int, until_s: float) -> None:
     """Wait as long as the registry says; RegistryUnavailable where that is longer than we would."""
-    told_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
-    pause_s = PAUSE_S * 2**step if told_s is None else told_s
-    why = "too many requests" if response.status_code == TOO_MANY else f"status {response.status_code}"
+    requested_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
+    pause_s = PAUSE_S * 2**step if requested_s is None else requested_s
+    reason = "too many requests" if response.status_code == TOO_MANY_REQUESTS else f"status {response.status_code}"
     if trio.current_time() + pause_s > until_s:
-        raise RegistryUnavailable(f"Registry {place.address} is unavailable: {why}. Try again in {pause_s:.0f} s.")
-    log.info("waiting before retrying a registry request", registry=place.address, why=why, pause_s=pause_s)
+        raise RegistryUnavailable(
+            f"Registry {endpoint.address} is unavailable: {reason}. Try again in {pause_s:.0f} s."
+        )
+    log.info("waiting before retrying a registry request", registry=endpoint.address, why=reason, pause_s=pause_s)
     await trio.sleep(pause_s)
 
 
-async def _refusal(place: _Place, path: str, response: httpx.Response) -> RegistryRefused:
+async def _refusal(endpoint: _RegistryEndpoint, path: str, response: httpx.Response) -> RegistryRefused:
     """Return the registry's own words, if it has any."""
-    host, status = place.registry.host, response.status_code
+    host, status = endpoint.registry.host, response.status_code
     try:
         errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
-        told = "; ".join(each.message or each.code for each in errors)[:300]
+        detail = "; ".join(each.message or each.code for each in errors)[:300]
     except (msgspec.DecodeError, UnicodeDecodeError, RegistryRefused, RegistryUnavailable):
-        told = ""
-    told = printable(told) or f"status {status}"
+        detail = ""
+    detail = printable(detail) or f"status {status}"
     if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
-        login = f"as {place.registry.user}" if place.registry.user else "without credentials"
-        return RegistryRefused(f"Registry {host} denied access {login} ({told}). Run `fofoca registry login {host}`.")
+        login = f"as {endpoint.registry.user}" if endpoint.registry.user else "without credentials"
+        return RegistryRefused(f"Registry {host} denied access {login} ({detail}). Run `fofoca registry login {host}`.")
     if status == httpx.codes.NOT_FOUND:
         _, _, wanted = path.rpartition("/")
         return RegistryRefused(
-            f"Image {place.repository}{'@' if ':' in wanted else ':'}{wanted} not found in registry {host}."
+            f"Image {endpoint.repository}{'@' if ':' in wanted else ':'}{wanted} not found in registry {host}."
         )
-    return RegistryRefused(f"Registry {host} rejected the request for {place.repository}/{path}: {told}.")
+    return RegistryRefused(f"Registry {host} rejected the request for {endpoint.repository}/{path}: {detail}.")
 
 
 async def _read(response: httpx.Response, bytes_max: int) -> bytes:
@@ -321,12 +331,12 @@ async def _read(response: httpx.Response, bytes_max: int) -> bytes:
                 raise RegistryRefused(f"The response from registry {response.url.host} exceeds {bytes_max} bytes.")
     except httpx.HTTPError as error:
         raise RegistryUnavailable(
-            f"Cannot read the response from registry {response.url.host}: {_why(error)}."
+            f"Cannot read the response from registry {response.url.host}: {_error_message(error)}."
         ) from error
     return bytes(content)
 
 
-def _why(error: BaseException) -> str:
+def _error_message(error: BaseException) -> str:
     """Return the first message in a chain of errors, because errors of TLS hide their causes."""
     cause: BaseException | None = error
     while cause is not None and not str(cause):

@@ -29,19 +29,19 @@ METHOD = "image.pull"
 POLL_S, CALL_TIMEOUT_S = 1.0, 20.0
 PULLERS_MAX = 3
 PULLS_AT_ONCE_MAX = 3
-RESOLVE_PATIENCE_S = 5.0
-RESOLVED_KEEP_S = 5.0
+RESOLVE_TIMEOUT_S = 5.0
+RESOLVED_TTL_S = 5.0
 """How long a resolved tag is cached, as jobs are often submitted many at a time."""
-AWAY_S = 15.0
+UNREACHABLE_CACHE_S = 15.0
 """So long a registry that did not answer is not asked for tags."""
 
 log = logs.get("registries")
 
-Named = Callable[[Image, str, str], Awaitable[None]]
+PublishName = Callable[[Image, str, str], Awaitable[None]]
 """Tells the cluster an image's NAME:TAG, and the digest that its registry has for it."""
 
 
-class _Asked(msgspec.Struct, frozen=True, array_like=True):
+class _PullRequest(msgspec.Struct, frozen=True, array_like=True):
     reference: str
     platform: str
 
@@ -52,12 +52,12 @@ class PullState(msgspec.Struct, frozen=True, array_like=True):
     digest: str = ""
     size_bytes: int = 0
     stop_signal: str = ""
-    doing: str = ""
-    trouble: str = ""
+    progress: str = ""
+    failure: str = ""
     refused: bool = False
 
 
-_decode_asked = msgspec.msgpack.Decoder(_Asked).decode
+_decode_request = msgspec.msgpack.Decoder(_PullRequest).decode
 _decode_state = msgspec.msgpack.Decoder(PullState).decode
 
 
@@ -66,7 +66,7 @@ class _Pull:
 
     def __init__(self, download: ImageDownload) -> None:
         self.download = download
-        self.ended = trio.Event()
+        self.finished = trio.Event()
         self.state = PullState()
 
 
@@ -74,17 +74,22 @@ class ClusterPulls:
     """What one node pulls, and has others pull. `run` must be running for anything to come."""
 
     def __init__(
-        self, store: ImageStore, client: RegistryClient, peers: Peers, alive: Callable[[], Sequence[str]], named: Named
+        self,
+        store: ImageStore,
+        client: RegistryClient,
+        peers: Peers,
+        alive: Callable[[], Sequence[str]],
+        publish_name: PublishName,
     ) -> None:
         self._store = store
         self._client = client
         self._peers = peers
         self._alive = alive
-        self._named = named
+        self._publish_name = publish_name
         self._pulls: dict[str, _Pull] = {}
         self._resolved: dict[str, tuple[str, float]] = {}
-        self._away: dict[str, tuple[str, float]] = {}
-        self._doing: dict[str, str] = {}
+        self._unreachable: dict[str, tuple[str, float]] = {}
+        self._progress: dict[str, str] = {}
         self._limiter = trio.CapacityLimiter(PULLS_AT_ONCE_MAX)
         self._send, self._receive = trio.open_memory_channel[tuple[str, _Pull]](1_000)
         peers.register(METHOD, self._on_pull)
@@ -93,7 +98,7 @@ class ClusterPulls:
         try:
             async with trio.open_nursery() as nursery:
                 async for reference, pull in self._receive:
-                    nursery.start_soon(self._carry_out, reference, pull)
+                    nursery.start_soon(self._run_pull, reference, pull)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                 await self._client.close()
@@ -109,113 +114,113 @@ class ClusterPulls:
             digest = await self._resolve(origin_of(name), tag)
             now = trio.current_time()
             self._resolved = {each: value for each, value in self._resolved.items() if value[1] >= now}
-            self._resolved[key] = digest, now + RESOLVED_KEEP_S
+            self._resolved[key] = digest, now + RESOLVED_TTL_S
         return f"{key}@{digest}"
 
     async def _resolve(self, origin: Origin, tag: str) -> str:
         """Ask with a short time limit, and not at all for a while after a failure: a registry that is away must not
         hold up submissions.
         """
-        trouble, until_s = self._away.get(origin.host, ("", 0.0))
+        failure, until_s = self._unreachable.get(origin.host, ("", 0.0))
         if until_s > trio.current_time():
-            raise RegistryUnavailable(trouble)
-        trouble = f"Registry {origin.host} did not respond within {RESOLVE_PATIENCE_S:g} s{self._client.asker}."
+            raise RegistryUnavailable(failure)
+        failure = f"Registry {origin.host} did not respond within {RESOLVE_TIMEOUT_S:g} s{self._client.node_suffix}."
         try:
-            with trio.move_on_after(RESOLVE_PATIENCE_S):
-                return await self._client.digest(origin, tag, RESOLVE_PATIENCE_S)
+            with trio.move_on_after(RESOLVE_TIMEOUT_S):
+                return await self._client.digest(origin, tag, RESOLVE_TIMEOUT_S)
         except FetchInterrupted as error:
-            trouble = str(error)
-        self._away[origin.host] = trouble, trio.current_time() + AWAY_S
-        raise RegistryUnavailable(trouble)
+            failure = str(error)
+        self._unreachable[origin.host] = failure, trio.current_time() + UNREACHABLE_CACHE_S
+        raise RegistryUnavailable(failure)
 
     def progress(self, reference: str) -> str:
-        return self._doing.get(reference, "")
+        return self._progress.get(reference, "")
 
     async def wait_for(self, reference: str) -> PullState:
         """Have an image pulled, unless it was; return what it is. Raises ImageError."""
-        trouble: Exception = ImageError(f"No node can pull image {reference}.")
-        left = [self._peers.name, *self._alive()]
+        failure: Exception = ImageError(f"No node can pull image {reference}.")
+        candidates = [self._peers.name, *self._alive()]
         try:
-            for _ in range(min(PULLERS_MAX, len(left))):
-                node = rendezvous_choice(reference.rpartition("@")[2], left)
-                left.remove(node)
+            for _ in range(min(PULLERS_MAX, len(candidates))):
+                node = rendezvous_choice(reference.rpartition("@")[2], candidates)
+                candidates.remove(node)
                 try:
-                    return await self._pulled_at(node, reference)
+                    return await self._pull_on(node, reference)
                 except (PeerError, Busy, FetchInterrupted) as error:
-                    trouble = error
+                    failure = error
                     log.info("node failed to pull an image", image=reference, node=node, why=str(error))
         finally:
-            self._doing.pop(reference, None)
-        raise trouble if isinstance(trouble, ImageError) else FetchInterrupted(str(trouble))
+            self._progress.pop(reference, None)
+        raise failure if isinstance(failure, ImageError) else FetchInterrupted(str(failure))
 
-    async def _pulled_at(self, node: str, reference: str) -> PullState:
-        asked = _Asked(reference, str(platforms.here()))
+    async def _pull_on(self, node: str, reference: str) -> PullState:
+        request = _PullRequest(reference, str(platforms.host_platform()))
         while True:
             if node == self._peers.name:
                 state = await self._poll(reference)
             else:
-                answer = await self._peers.call(node, METHOD, msgspec.msgpack.encode(asked), CALL_TIMEOUT_S)
-                state = _decode_state(answer)
-            if state.trouble:
-                raise (ImageError if state.refused else FetchInterrupted)(state.trouble)
+                response = await self._peers.call(node, METHOD, msgspec.msgpack.encode(request), CALL_TIMEOUT_S)
+                state = _decode_state(response)
+            if state.failure:
+                raise (ImageError if state.refused else FetchInterrupted)(state.failure)
             if state.digest:
                 return state
-            self._doing[reference] = f"{state.doing} (on {node})" if node != self._peers.name else state.doing
+            self._progress[reference] = f"{state.progress} (on {node})" if node != self._peers.name else state.progress
 
     async def _on_pull(self, sender: str, payload: bytes) -> bytes:
-        asked = _decode_asked(payload)
-        if asked.platform != str(platforms.here()):
-            return msgspec.msgpack.encode(PullState(trouble=f"Node {self._peers.name} runs a different platform."))
-        return msgspec.msgpack.encode(await self._poll(asked.reference))
+        request = _decode_request(payload)
+        if request.platform != str(platforms.host_platform()):
+            return msgspec.msgpack.encode(PullState(failure=f"Node {self._peers.name} runs a different platform."))
+        return msgspec.msgpack.encode(await self._poll(request.reference))
 
     async def _poll(self, reference: str) -> PullState:
         """Return how a pull on this node stands after a moment at most; one that is needed is begun."""
         key = pull_key(reference)
-        if (here := self._store.pulled(key)) is not None:
+        if (local_image := self._store.pulled(key)) is not None:
             await trio.lowlevel.checkpoint()
-            return PullState(here.digest, here.size_bytes, here.stop_signal)
+            return PullState(local_image.digest, local_image.size_bytes, local_image.stop_signal)
         pull = self._pulls.get(key)
         if pull is None:
             pull = self._pulls[key] = _Pull(self._download(reference, key))
             await self._send.send((reference, pull))
         with trio.move_on_after(POLL_S):
-            await pull.ended.wait()
+            await pull.finished.wait()
             return pull.state
-        here_bytes, total_bytes = pull.download.progress
-        share = f": {min(99, 100 * here_bytes // total_bytes)} %" if total_bytes else ""
-        return PullState(doing=f"pulling image {split_pin(reference)[0]}{share}")
+        received_bytes, total_bytes = pull.download.progress
+        share = f": {min(99, 100 * received_bytes // total_bytes)} %" if total_bytes else ""
+        return PullState(progress=f"pulling image {split_pin(reference)[0]}{share}")
 
     def _download(self, reference: str, key: str) -> ImageDownload:
         name, digest = split_pin(reference)
         origin = origin_of(parse_image_name(name).name)
-        return ImageDownload(self._client, origin, digest, self._store.pull_folder(key), self._store.pull_bytes_max)
+        return ImageDownload(self._client, origin, digest, self._store.pull_directory(key), self._store.pull_bytes_max)
 
-    async def _carry_out(self, reference: str, pull: _Pull) -> None:
+    async def _run_pull(self, reference: str, pull: _Pull) -> None:
         key = pull_key(reference)
         try:
             async with self._limiter:
                 pull.state = await self._pull(reference, key, pull)
         except ImageError as error:
             refused = isinstance(error, RegistryRefused) or not isinstance(error, FetchInterrupted)
-            pull.state = PullState(trouble=str(error), refused=refused)
+            pull.state = PullState(failure=str(error), refused=refused)
             log.warning("cannot pull an image", image=reference, why=str(error))
         except OSError as error:
-            pull.state = PullState(trouble=f"Cannot pull image {reference}: {error.strerror}.")
+            pull.state = PullState(failure=f"Cannot pull image {reference}: {error.strerror}.")
             log.warning("cannot pull an image", image=reference, why=str(error))
         finally:
             del self._pulls[key]
-            pull.ended.set()
+            pull.finished.set()
 
     async def _pull(self, reference: str, key: str, pull: _Pull) -> PullState:
         log.info("pulling image", image=reference)
-        config, layers = await pull.download.run(self._store.make_room)
+        config, layers = await pull.download.run(self._store.free_space)
         image = await self._store.import_pulled(key, config, layers)
         name = split_pin(reference)[0]
         if ":" in name.rpartition("/")[2]:
-            await self._named(image, str(parse_image_name(name)), reference.rpartition("@")[2])
+            await self._publish_name(image, str(parse_image_name(name)), reference.rpartition("@")[2])
         return PullState(image.digest, image.size_bytes, image.stop_signal)
 
 
 def pull_key(reference: str) -> str:
     """Return by what a store knows an image that was pulled: one digest may stand for several platforms."""
-    return f"{reference.rpartition('@')[2]} {platforms.here()}"
+    return f"{reference.rpartition('@')[2]} {platforms.host_platform()}"

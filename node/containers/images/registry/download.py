@@ -15,15 +15,15 @@ from pathlib import Path
 import trio
 
 from node.containers.images.archive import oci
-from node.containers.images.archive.image_archive import PackedFile
+from node.containers.images.archive.image_archive import ArchiveFile
 from node.containers.images.archive.oci import Descriptor, ManifestOrIndex
 from node.containers.images.downloads import download_resuming
 from node.containers.images.errors import ArchiveError, ImageError
 from node.containers.images.reference import Origin, parse_digest
 from node.containers.images.registry.client import RegistryClient
 
-AT_ONCE_MAX = 3
-PATIENCE_S = 900.0
+CONCURRENT_BLOBS_MAX = 3
+RETRY_FOR_S = 900.0
 """How long a pause a registry may ask for."""
 _CHUNK_BYTES = 1 << 20
 
@@ -31,28 +31,30 @@ _CHUNK_BYTES = 1 << 20
 class ImageDownload:
     """`run` it once; `progress` tells how far it is."""
 
-    def __init__(self, client: RegistryClient, origin: Origin, digest: str, folder: Path, bytes_max: int) -> None:
+    def __init__(self, client: RegistryClient, origin: Origin, digest: str, directory: Path, bytes_max: int) -> None:
         self._client = client
         self._origin = origin
         self._digest = digest
-        self._folder = folder
+        self._directory = directory
         self._bytes_max = bytes_max
         self._parts: dict[str, Descriptor] = {}
 
     @property
     def progress(self) -> tuple[int, int]:
         """How many bytes are here, and how many there are in all (0: not known yet)."""
-        here = sum(
-            _size_bytes(self._folder / f"{_hex(digest)}{end}") for digest in self._parts for end in ("", ".part")
+        received_bytes = sum(
+            _size_bytes(self._directory / f"{_hex(digest)}{suffix}")
+            for digest in self._parts
+            for suffix in ("", ".part")
         )
-        return here, sum(part.size for part in self._parts.values())
+        return received_bytes, sum(part.size for part in self._parts.values())
 
-    async def run(self, reserve: Callable[[int], Awaitable[None]]) -> tuple[PackedFile, Sequence[PackedFile]]:
+    async def run(self, reserve: Callable[[int], Awaitable[None]]) -> tuple[ArchiveFile, Sequence[ArchiveFile]]:
         """Return the image's configuration and its layers, lowest first. `reserve` makes room for a number of bytes.
 
         Raises RegistryRefused, ArchiveError for what is no image or not what it should be, FetchInterrupted.
         """
-        await trio.to_thread.run_sync(partial(self._folder.mkdir, mode=0o700, parents=True, exist_ok=True))
+        await trio.to_thread.run_sync(partial(self._directory.mkdir, mode=0o700, parents=True, exist_ok=True))
         manifest = await self._manifest()
         if manifest.config is None:
             raise ArchiveError(f"{self._digest} is a registry artifact, not a runnable image.")
@@ -64,7 +66,7 @@ class ImageDownload:
                 f"The image exceeds the limit on size or layers: it has {total_bytes} bytes in {len(layers)} layers."
             )
         await reserve(total_bytes)
-        files = await self._all()
+        files = await self._download_blobs()
         return files[manifest.config.digest], [files[layer.digest] for layer in layers]
 
     async def _manifest(self) -> ManifestOrIndex:
@@ -72,28 +74,29 @@ class ImageDownload:
         for _ in range(oci.INDEX_DEPTH_MAX):
             if manifest.manifests is None:
                 break
-            manifest = oci.read_manifest(await self._manifest_file(oci.best(manifest.manifests).digest))
+            manifest = oci.read_manifest(await self._manifest_file(oci.select_manifest(manifest.manifests).digest))
         return manifest
 
-    async def _manifest_file(self, digest: str) -> PackedFile:
-        path = self._folder / _hex(digest)
+    async def _manifest_file(self, digest: str) -> ArchiveFile:
+        path = self._directory / _hex(digest)
         if not path.exists():
-            content = await self._client.manifest(self._origin, digest, PATIENCE_S)
-            if (is_ := "sha256:" + hashlib.sha256(content).hexdigest()) != digest:
+            content = await self._client.manifest(self._origin, digest, RETRY_FOR_S)
+            if (actual_digest := "sha256:" + hashlib.sha256(content).hexdigest()) != digest:
                 raise ArchiveError(
-                    f"Registry {self._origin.host} returned a manifest with the digest {is_}, but {digest} was "
+                    f"Registry {self._origin.host} returned a manifest with the digest {actual_digest}, but {digest} "
+                    "was "
                     "expected."
                 )
             part = path.with_suffix(".part")
             await trio.to_thread.run_sync(part.write_bytes, content)
             part.rename(path)
-        return _packed(path, digest)
+        return _archive_file(path, digest)
 
-    async def _all(self) -> dict[str, PackedFile]:
+    async def _download_blobs(self) -> dict[str, ArchiveFile]:
         """Download what is missing, some at once; of several failures the first is told."""
-        files: dict[str, PackedFile] = {}
+        files: dict[str, ArchiveFile] = {}
         failed: list[Exception] = []
-        limiter = trio.CapacityLimiter(AT_ONCE_MAX)
+        limiter = trio.CapacityLimiter(CONCURRENT_BLOBS_MAX)
 
         async def fetch(part: Descriptor) -> None:
             async with limiter:
@@ -110,26 +113,27 @@ class ImageDownload:
             raise failed[0]
         return files
 
-    async def _blob(self, part: Descriptor) -> PackedFile:
-        path = self._folder / _hex(part.digest)
-        coming = path.with_suffix(".part")
+    async def _blob(self, part: Descriptor) -> ArchiveFile:
+        path = self._directory / _hex(part.digest)
+        partial_path = path.with_suffix(".part")
         if not path.exists():
-            if _size_bytes(coming) < part.size or not part.size:
-                stream = partial(self._client.blob, self._origin, part.digest, patience_s=PATIENCE_S)
-                await download_resuming(coming, stream, part.size)
-            is_ = await trio.to_thread.run_sync(_digest_of, coming)
-            if is_ != part.digest:
-                await trio.to_thread.run_sync(partial(coming.unlink, missing_ok=True))
+            if _size_bytes(partial_path) < part.size or not part.size:
+                stream = partial(self._client.blob, self._origin, part.digest, retry_for_s=RETRY_FOR_S)
+                await download_resuming(partial_path, stream, part.size)
+            actual_digest = await trio.to_thread.run_sync(_digest_of, partial_path)
+            if actual_digest != part.digest:
+                await trio.to_thread.run_sync(partial(partial_path.unlink, missing_ok=True))
                 raise ArchiveError(
-                    f"Registry {self._origin.host} returned a layer with the digest {is_}, but {part.digest} was "
+                    f"Registry {self._origin.host} returned a layer with the digest {actual_digest}, but {part.digest} "
+                    "was "
                     "expected."
                 )
-            coming.rename(path)
-        return _packed(path, part.digest)
+            partial_path.rename(path)
+        return _archive_file(path, part.digest)
 
 
-def _packed(path: Path, digest: str) -> PackedFile:
-    return PackedFile(digest, path, digest, _size_bytes(path))
+def _archive_file(path: Path, digest: str) -> ArchiveFile:
+    return ArchiveFile(digest, path, digest, _size_bytes(path))
 
 
 def _hex(digest: str) -> str:

@@ -21,8 +21,8 @@ class SharedRegistries:
     ) -> None:
         self._allowed = allowed
         self._client = client
-        self._others = MapExchange(allowed, METHOD, peers, alive)
-        self.tell = self._others.tell
+        self._exchange = MapExchange(allowed, METHOD, peers, alive)
+        self.sync_with = self._exchange.sync_with
         """Exchanges all with a node that appeared."""
 
     def entries(self) -> Sequence[Registry]:
@@ -39,17 +39,17 @@ class SharedRegistries:
         entry = self._allowed.prepare(registry, password)
         if password is not None:
             await self._client.check(entry)
-        entry = await self._allowed.give(entry)
-        await self._others.tell_all(entry)
+        entry = await self._allowed.put(entry)
+        await self._exchange.broadcast(entry)
         return entry
 
     async def forbid(self, host: str) -> None:
-        await self._others.tell_all(await self._allowed.forbid(host))
+        await self._exchange.broadcast(await self._allowed.forbid(host))
 
-    async def seal_anew(self) -> None:
+    async def reencrypt(self) -> None:
         """The cluster's keys changed. Every node does this by itself, and all copies can be read by all."""
-        if self._allowed.seal_anew():
+        if self._allowed.reencrypt():
             try:
-                await self._allowed.keep()
+                await self._allowed.persist()
             except OSError as error:
                 log.error("cannot store registry passwords under the new key", why=str(error))

@@ -11,51 +11,53 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Place:
+class FairSlot:
     """A place held by an owner's container; `give_way` is called when it is taken away, and must not raise."""
 
     owner: str
     container: str
-    give_way: Callable[[], object]
+    on_preempt: Callable[[], object]
 
 
-class Shares:
+class FairSlots:
     """`most`: the number of places; `most_each`: how many one container may have."""
 
-    def __init__(self, most: int, most_each: int) -> None:
-        self._most, self._most_each = most, most_each
-        self._held: dict[str, dict[str, dict[Place, None]]] = {}
+    def __init__(self, capacity: int, per_container_max: int) -> None:
+        self._capacity, self._per_container_max = capacity, per_container_max
+        self._held: dict[str, dict[str, dict[FairSlot, None]]] = {}
         """Places by owner and container, the oldest first."""
         self._owners: dict[str, int] = {}
         """How many places each owner has."""
         self._count = 0
 
-    def take(self, owner: str, container: str, give_way: Callable[[], object]) -> Place | None:
+    def acquire(self, owner: str, container: str, on_preempt: Callable[[], object]) -> FairSlot | None:
         """Return a place, taken from another container if necessary; None if this container has its share already."""
-        own = len(self._held.get(owner, {}).get(container, ()))
-        if own >= self._most_each or (self._count >= self._most and not self._make_room(owner, own)):
+        held_count = len(self._held.get(owner, {}).get(container, ()))
+        if held_count >= self._per_container_max or (
+            self._count >= self._capacity and not self._preempt(owner, held_count)
+        ):
             return None
-        place = Place(owner, container, give_way)
-        self._held.setdefault(owner, {}).setdefault(container, {})[place] = None
+        slot = FairSlot(owner, container, on_preempt)
+        self._held.setdefault(owner, {}).setdefault(container, {})[slot] = None
         self._owners[owner] = self._owners.get(owner, 0) + 1
         self._count += 1
-        return place
+        return slot
 
-    def leave(self, place: Place) -> None:
+    def release(self, slot: FairSlot) -> None:
         """Free a place. Idempotent, because it may have been taken away before."""
-        containers = self._held.get(place.owner, {})
-        places = containers.get(place.container, {})
-        if place not in places:
+        containers = self._held.get(slot.owner, {})
+        slots = containers.get(slot.container, {})
+        if slot not in slots:
             return
-        del places[place]
+        del slots[slot]
         self._count -= 1
-        self._owners[place.owner] -= 1
-        if not places:
-            del containers[place.container]
+        self._owners[slot.owner] -= 1
+        if not slots:
+            del containers[slot.container]
         if not containers:
-            del self._held[place.owner], self._owners[place.owner]
+            del self._held[slot.owner], self._owners[slot.owner]
 
-    def _make_room(self, owner: str, own: int) -> bool:
+    def _preempt(self, owner: str, held_count: int) -> bool:
         """Take the oldest place from the owner with most if that is fair, else from the newcomer's; False for
         neither."""
         richest = max(self._owners, key=self._owners.__getitem__)
@@ -63,9 +65,9 @@ class Shares:
             richest = owner
         containers = self._held.get(richest, {})
         fullest = max(containers.values(), key=len, default={})
-        if richest == owner and len(fullest) <= own + 1:
+        if richest == owner and len(fullest) <= held_count + 1:
             return False
         oldest = next(iter(fullest))
-        self.leave(oldest)
-        oldest.give_way()
+        self.release(oldest)
+        oldest.on_preempt()
         return True

@@ -72,7 +72,7 @@ def is_server_failure(response: bytes) -> bool:
     return len(response) < HEADER_BYTES or response[3] & 0xF in (SERVER_FAILED, NOT_IMPLEMENTED, REFUSED)
 
 
-def answer(
+def build_response(
     question: Question,
     code: int,
     addresses: Sequence[str] = (),
@@ -86,7 +86,7 @@ def answer(
     return _render(question, code, bytes_max, _address_sets(question.query.question[0].name, wanted, ttl_s))
 
 
-def answer_targets(
+def build_srv_response(
     question: Question, targets: Sequence[Target], bytes_max: int = DATAGRAM_BYTES_MAX, ttl_s: int = TTL_S
 ) -> bytes:
     """Build an SRV response with targets of equal weight, and with as many of their addresses as fit."""

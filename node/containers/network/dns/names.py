@@ -54,14 +54,18 @@ class Requester(msgspec.Struct, frozen=True):
         node, _, rest = name.partition(".")
         if rest != f"job-{self.job}.{DOMAIN}":
             return None
-        place = next((at for at, each in enumerate(self.gang_nodes) if each.lower() == node), None)
-        return NameQuery(self.job, place * (self.gang_size // len(self.gang_nodes))) if place is not None else None
+        node_index = next((at for at, each in enumerate(self.gang_nodes) if each.lower() == node), None)
+        return (
+            NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))
+            if node_index is not None
+            else None
+        )
 
     def is_gang_member(self, query: NameQuery) -> bool:
         """Whether the name is that of a member of the task's own gang, which runs, is about to, or has ended."""
         return query.job == self.job and query.index is not None and query.index < self.gang_size
 
-    def may_come(self, query: NameQuery) -> bool:
+    def may_exist_soon(self, query: NameQuery) -> bool:
         """Whether the name may exist in a moment: it is of the same job or gang."""
         return self.is_gang_member(query) or (query.job == self.job and not self.gang_size)
 
@@ -88,7 +92,7 @@ class TaskAddresses(msgspec.Struct, frozen=True, order=True, array_like=True):
     addresses: tuple[str, ...]
 
 
-def is_ours(name: str) -> bool:
+def is_cluster_name(name: str) -> bool:
     """Whether the name is in Fofoca's domain, so that no other server is asked for it."""
     return name == DOMAIN or name.endswith(f".{DOMAIN}")
 

@@ -22,19 +22,27 @@ from ipaddress import ip_address
 import trio
 
 from node.containers.network.dns import messages
-from node.containers.network.dns.fair_slots import Shares
+from node.containers.network.dns.fair_slots import FairSlots
 from node.containers.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
 from node.containers.network.dns.messages import Question
-from node.containers.network.dns.names import NameQuery, Requester, TaskAddresses, find, is_ours, parse, parse_service
+from node.containers.network.dns.names import (
+    NameQuery,
+    Requester,
+    TaskAddresses,
+    find,
+    is_cluster_name,
+    parse,
+    parse_service,
+)
 from node.containers.network.dns.search_domains import RESOLV_CONF
 from node.containers.network.dns.service_names import ServiceNames
 
-OTHER_PORTS = range(61_053, 61_063)
+FALLBACK_PORTS = range(61_053, 61_063)
 """Where a program of the host has PORT at all addresses: above those that are published, or that the kernel gives."""
 SERVICE_TTL_S = 1
 """Short, because instances come and go."""
-AT_ONCE_MAX, AT_ONCE_EACH_MAX = 512, 64
-STREAMS_MAX, STREAMS_EACH_MAX = 256, 32
+QUERIES_MAX, QUERIES_PER_CONTAINER_MAX = 512, 64
+STREAMS_MAX, STREAMS_PER_CONTAINER_MAX = 256, 32
 WAIT_S = 2.5
 """Shorter than the time after which a container's stub resolver asks again (node/containers/runtime/lxc/network.py)."""
 POLL_S = 0.1
@@ -62,8 +70,8 @@ class Resolver:
         self._requester_at = requester_at
         self._tasks_of = tasks_of
         self._upstream = upstream
-        self._questions = Shares(AT_ONCE_MAX, AT_ONCE_EACH_MAX)
-        self._streams = Shares(STREAMS_MAX, STREAMS_EACH_MAX)
+        self._queries = FairSlots(QUERIES_MAX, QUERIES_PER_CONTAINER_MAX)
+        self._streams = FairSlots(STREAMS_MAX, STREAMS_PER_CONTAINER_MAX)
         self._forwarder = Forwarder()
 
     async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
@@ -75,52 +83,52 @@ class Resolver:
             nursery.start_soon(self._serve_streams, listener, nursery)
         return port
 
-    async def answer(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
+    async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
         """Return the answer to a query; None if it is malformed, comes from an unknown address, or is one too many."""
         requester, question = self._requester_at(source), messages.parse(message)
         if requester is None or question is None:
             return None
         scope = trio.CancelScope()
-        place = self._questions.take(requester.owner, source, scope.cancel)
-        if place is None:
+        slot = self._queries.acquire(requester.owner, source, scope.cancel)
+        if slot is None:
             return None
         try:
             with scope:
-                if is_ours(question.name):
-                    return await self._own(question, requester, bytes_max)
+                if is_cluster_name(question.name):
+                    return await self._resolve_local(question, requester, bytes_max)
                 return await self._forward(question, message, bytes_max)
             return None  # it had to give way to another's
         finally:
-            self._questions.leave(place)
+            self._queries.release(slot)
 
-    async def _own(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+    async def _resolve_local(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
         query = parse(question.name) or requester.member_on(question.name)
         if query is None:
-            return await self._service(question, requester, bytes_max)
+            return await self._resolve_service(question, requester, bytes_max)
         if addresses := await self._addresses(query, requester):
-            return messages.answer(question, messages.NO_ERROR, addresses, bytes_max)
-        return messages.answer(
+            return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
+        return messages.build_response(
             question, messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
         )
 
-    async def _service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
-        query, asker = parse_service(question.name), requester.owner
+    async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        query, owner = parse_service(question.name), requester.owner
         deadline = trio.current_time() + WAIT_S
-        while query is not None and not self._services.known:
+        while query is not None and not self._services.is_ready:
             if trio.current_time() >= deadline:
-                return messages.answer(question, messages.SERVER_FAILED)
+                return messages.build_response(question, messages.SERVER_FAILED)
             await trio.sleep(POLL_S)
-        query = query and self._services.meant(query, requester)
-        if query is None or not self._services.exists(query, asker):
-            return messages.answer(question, messages.NO_NAME)
+        query = query and self._services.qualify(query, requester)
+        if query is None or not self._services.exists(query, owner):
+            return messages.build_response(question, messages.NO_NAME)
         if question.kind == messages.SRV:
-            targets = self._services.targets(query, asker)
-            return messages.answer_targets(question, targets, bytes_max, SERVICE_TTL_S)
-        addresses = self._services.addresses(query, asker)
-        return messages.answer(question, messages.NO_ERROR, addresses, bytes_max, SERVICE_TTL_S)
+            targets = self._services.targets(query, owner)
+            return messages.build_srv_response(question, targets, bytes_max, SERVICE_TTL_S)
+        addresses = self._services.addresses(query, owner)
+        return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max, SERVICE_TTL_S)
 
     async def _addresses(self, query: NameQuery, requester: Requester) -> list[str]:
-        deadline = trio.current_time() + (WAIT_S if requester.may_come(query) else 0.0)
+        deadline = trio.current_time() + (WAIT_S if requester.may_exist_soon(query) else 0.0)
         while True:
             addresses = find(query, requester.owner, self._tasks_of(query))
             if addresses or trio.current_time() >= deadline:
@@ -131,14 +139,14 @@ class Resolver:
         upstream = self._upstream()
         response = await self._forwarder.forward(upstream, message, tcp=bytes_max > messages.DATAGRAM_BYTES_MAX)
         code = messages.SERVER_FAILED if upstream else messages.REFUSED
-        return response or messages.answer(question, code)
+        return response or messages.build_response(question, code)
 
     async def _serve_datagrams(self, socket: trio.socket.SocketType, nursery: trio.Nursery) -> None:
         async def reply(message: bytes, source: tuple[str, int]) -> None:
-            answer = await self.answer(message, source[0], messages.DATAGRAM_BYTES_MAX)
-            if answer is not None:
+            resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
+            if resolve is not None:
                 with suppress(OSError):
-                    await socket.sendto(answer, source)
+                    await socket.sendto(resolve, source)
 
         with socket:
             while True:
@@ -149,30 +157,30 @@ class Resolver:
                 nursery.start_soon(reply, message, source)
 
     async def _serve_streams(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
-        async def take(stream: trio.SocketStream) -> None:
+        async def handle(stream: trio.SocketStream) -> None:
             async with stream:
                 with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):  # it may be gone already
-                    await self._talk(stream, stream.socket.getpeername()[0])
+                    await self._handle_stream(stream, stream.socket.getpeername()[0])
 
-        await trio.serve_listeners(take, [listener], handler_nursery=nursery)
+        await trio.serve_listeners(handle, [listener], handler_nursery=nursery)
 
-    async def _talk(self, stream: trio.SocketStream, source: str) -> None:
+    async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         requester, scope = self._requester_at(source), trio.CancelScope()
-        place = self._streams.take(requester.owner, source, scope.cancel) if requester is not None else None
-        if place is None:
+        slot = self._streams.acquire(requester.owner, source, scope.cancel) if requester is not None else None
+        if slot is None:
             return
         try:
             with scope:
                 await self._answer_pipelined(stream, source)
         finally:
-            self._streams.leave(place)
+            self._streams.release(slot)
 
     async def _answer_pipelined(self, stream: trio.SocketStream, source: str) -> None:
         """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
         slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
 
         async def reply(message: bytes) -> None:
-            response = await self.answer(message, source, STREAM_BYTES_MAX)
+            response = await self.resolve(message, source, STREAM_BYTES_MAX)
             if response is None:
                 nursery.cancel_scope.cancel()
                 return
@@ -197,13 +205,13 @@ class Resolver:
 
 
 async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
-    for port in (PORT, *OTHER_PORTS):
+    for port in (PORT, *FALLBACK_PORTS):
         try:
             return port, await _open(addresses, port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    raise OSError(errno.EADDRINUSE, f"Ports {PORT} and {OTHER_PORTS[0]} to {OTHER_PORTS[-1]} are all in use.")
+    raise OSError(errno.EADDRINUSE, f"Ports {PORT} and {FALLBACK_PORTS[0]} to {FALLBACK_PORTS[-1]} are all in use.")
 
 
 async def _open(addresses: Iterable[str], port: int) -> _Opened:
@@ -221,11 +229,11 @@ async def _open(addresses: Iterable[str], port: int) -> _Opened:
     return opened
 
 
-class HostsServers:
+class HostNameservers:
     """The DNS servers in the host's resolv.conf, read again when it changes, as after a change of network or VPN."""
 
-    def __init__(self, own: Iterable[str]) -> None:
-        self._own = frozenset(own)
+    def __init__(self, local_addresses: Iterable[str]) -> None:
+        self._local_addresses = frozenset(local_addresses)
         self._read_at = -1
         self._servers: list[str] = []
 
@@ -234,19 +242,19 @@ class HostsServers:
         try:
             changed_at = RESOLV_CONF.stat().st_mtime_ns
             if changed_at != self._read_at:
-                self._servers = upstream_of(RESOLV_CONF.read_text(errors="replace"), self._own)
+                self._servers = upstream_of(RESOLV_CONF.read_text(errors="replace"), self._local_addresses)
                 self._read_at = changed_at
         except FileNotFoundError:
             self._servers = []
         return self._servers
 
 
-def upstream_of(text: str, own: Iterable[str]) -> list[str]:
+def upstream_of(text: str, local_addresses: Iterable[str]) -> list[str]:
     """Return the servers in a resolv.conf, without this resolver itself."""
     servers = []
     for line in text.splitlines():
         words = line.split()
-        if words[:1] == ["nameserver"] and len(words) > 1 and words[1] not in own:
+        if words[:1] == ["nameserver"] and len(words) > 1 and words[1] not in local_addresses:
             with suppress(ValueError):
                 servers.append(str(ip_address(words[1])))
     return servers[:3]

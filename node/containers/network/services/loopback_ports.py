@@ -15,7 +15,7 @@ from node.base import logs
 from node.containers.network.services.service_ports import Backend, Routes
 
 ADDRESSES = ("127.0.0.1", "::1")
-AT_ONCE_MAX = 256
+CONNECTIONS_MAX = 256
 """Connections to one port at one address."""
 CONNECT_S = 3.0
 READ_BYTES = 1 << 16
@@ -30,7 +30,7 @@ class LoopbackPorts:
         self._scopes: dict[int, trio.CancelScope] = {}
         self._turn = count()
 
-    def follow(self, routes: Routes) -> None:
+    def update_routes(self, routes: Routes) -> None:
         """Take connections for the ports of these routes, and for no others any more."""
         self._backends = {
             port: (*route.four, *route.six) for (protocol, port), route in routes.items() if protocol == "tcp"
@@ -48,23 +48,23 @@ class LoopbackPorts:
                     nursery.start_soon(self._listen, address, port)
 
     async def _listen(self, address: str, port: int) -> None:
-        at_once = trio.Semaphore(AT_ONCE_MAX)
+        semaphore = trio.Semaphore(CONNECTIONS_MAX)
 
-        async def take(client: trio.SocketStream) -> None:
-            async with client, at_once:
-                await self._pass_on(client, port)
+        async def handle(client: trio.SocketStream) -> None:
+            async with client, semaphore:
+                await self._proxy(client, port)
 
         try:
-            await trio.serve_tcp(take, port, host=address)
+            await trio.serve_tcp(handle, port, host=address)
         except OSError as error:  # a program of the host has it, or there is no IPv6
             log.info("cannot serve a service's port on loopback", address=address, port=port, why=str(error))
 
-    async def _pass_on(self, client: trio.SocketStream, port: int) -> None:
+    async def _proxy(self, client: trio.SocketStream, port: int) -> None:
         backends, turn = self._backends.get(port, ()), next(self._turn)
-        for place in range(len(backends)):
-            address, at = backends[(turn + place) % len(backends)]
+        for attempt in range(len(backends)):
+            address, backend_port = backends[(turn + attempt) % len(backends)]
             with suppress(OSError), trio.move_on_after(CONNECT_S):
-                instance = await trio.open_tcp_stream(address, at)
+                instance = await trio.open_tcp_stream(address, backend_port)
                 break
         else:
             return

@@ -15,14 +15,14 @@ from ipaddress import IPv4Network, IPv6Network
 import msgspec
 
 from node.containers.network.pools import PortKey
-from node.containers.network.services.service_ports import Backend, hurry, in_turn
+from node.containers.network.services.service_ports import Backend, round_robin, syn_timeout_rule
 from scheduler.model.service import Instance
 
 POOL, POOL6 = "240.0.0.0/4", "fdf0:f0ca::/64"
 """By default for nodes whose own addresses are IPv4, or IPv6. No network uses the first one."""
 POOL_SIZE_MIN = 1 << 16
 """Many more than there can be services."""
-REMEMBERED = 8192
+ADDRESS_CACHE_SIZE = 8192
 
 
 class AddressRoute(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class AddressRoute(msgspec.Struct, frozen=True):
     def backends(self) -> Iterator[Backend]:
         """Yield all that it leads to; port 0: every port."""
         yield from ((each, 0) for each in self.instances)
-        yield from (each for _, places in self.ports for each in places)
+        yield from (each for _, targets in self.ports for each in targets)
 
 
 AddressRoutes = dict[str, AddressRoute]
@@ -49,7 +49,7 @@ class ServiceAddresses:
         self.displaced: dict[str, int] = {}
         """The steps of services that collided in the last `follow`. They must be stored in the definitions."""
 
-    def follow(self, steps: Mapping[str, int]) -> Mapping[str, str]:
+    def assign(self, steps: Mapping[str, int]) -> Mapping[str, str]:
         """Assign addresses to services, given the oldest first and each with its stored `address_step`.
 
         Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
@@ -63,7 +63,7 @@ class ServiceAddresses:
                 self.displaced[key] = step
         return self._known
 
-    def of(self, key: str) -> str:
+    def address_of(self, key: str) -> str:
         """Return a service's address, even if the service was created after the last `follow`."""
         return self._known.get(key) or self._first_free(key, 0)[1]
 
@@ -73,7 +73,7 @@ class ServiceAddresses:
         return step, address
 
 
-@lru_cache(REMEMBERED)
+@lru_cache(ADDRESS_CACHE_SIZE)
 def _address(pool: IPv4Network | IPv6Network, key: str, step: int) -> str:
     digest = blake2b(f"{key}/{step}".encode(), digest_size=8).digest()
     return str(pool[1 + int.from_bytes(digest, "big") % (pool.num_addresses - 2)])
@@ -91,24 +91,28 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
         for node, instance in served
         if routed or node == me
     ]
-    own: dict[PortKey, set[Backend]] = {}
+    container_ports: dict[PortKey, set[Backend]] = {}
     published: dict[PortKey, set[Backend]] = {}
     for node, instance in served if not routed else ():
         for port in instance.ports:
-            places = [(each, port.own) for each in instance.addresses] if node == me else [(port.address, port.at)]
-            at = {place for place in places if (":" in place[0]) == six}
-            own.setdefault((port.protocol, port.own), set()).update(at)
+            targets = (
+                [(each, port.container_port) for each in instance.addresses]
+                if node == me
+                else [(port.address, port.target_port)]
+            )
+            at = {target for target in targets if (":" in target[0]) == six}
+            container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
             published.setdefault((port.protocol, port.port), set()).update(at)
-    ports = {key: tuple(sorted(places)) for key, places in {**published, **own}.items() if places}
+    ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}
     return AddressRoute(tuple(sorted({each for each in instances if each})), tuple(sorted(ports.items())))
 
 
-def address_rules(address: str, route: AddressRoute, *, hurries: bool) -> Iterator[str]:
+def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -> Iterator[str]:
     """Yield the rules of the chain that packets to a service's address pass."""
     family = "ip6" if ":" in address else "ip"
-    if hurries:
-        yield hurry(family)
-    for (protocol, port), places in route.ports:
-        yield f"{protocol} dport {port} dnat {family} to {in_turn(f'{host} . {at}' for host, at in places)}"
+    if has_syn_timeout:
+        yield syn_timeout_rule(family)
+    for (protocol, port), targets in route.ports:
+        yield f"{protocol} dport {port} dnat {family} to {round_robin(f'{host} . {at}' for host, at in targets)}"
     if route.instances:
-        yield f"dnat {family} to {in_turn(route.instances)}"
+        yield f"dnat {family} to {round_robin(route.instances)}"

@@ -35,7 +35,7 @@ class ServiceRoute(msgspec.Struct, frozen=True):
 
 Routes = dict[PortKey, ServiceRoute]
 
-HURRY = """
+SYN_TIMEOUTS = """
   ct timeout hurry4 {
     protocol tcp; l3proto ip; policy = { syn_sent : 1 };
   }
@@ -53,7 +53,7 @@ def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> 
         taken = set(by_port)
         for node, instance in instances:
             closed = {(each.protocol, each.port) for each in instance.ports if each.local and node != me}
-            for key, backend in backends_of(instance, here=node == me):
+            for key, backend in backends_of(instance, is_local=node == me):
                 if key not in taken and key not in closed:
                     by_port.setdefault(key, []).append((node, backend))
     return {key: _route(backends, me) for key, backends in by_port.items()}
@@ -64,16 +64,20 @@ def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
     return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}
 
 
-def backends_of(instance: Instance, *, here: bool) -> Iterator[tuple[PortKey, Backend]]:
+def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey, Backend]]:
     """Yield the addresses of an instance's ports, one for each IP version. On other nodes these are published ports."""
     seen = set()
     for port in instance.ports:
-        places = [(address, port.own) for address in instance.addresses] if here else [(port.address, port.at)]
-        for address, at in places:
+        targets = (
+            [(address, port.container_port) for address in instance.addresses]
+            if is_local
+            else [(port.address, port.target_port)]
+        )
+        for address, target_port in targets:
             key = (port.protocol, port.port, ":" in address)
             if address and key not in seen:
                 seen.add(key)
-                yield (port.protocol, port.port), (address, at)
+                yield (port.protocol, port.port), (address, target_port)
 
 
 def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
@@ -87,7 +91,7 @@ def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
     )
 
 
-def routes_changed(table: str, before: Routes, after: Routes, *, hurries: bool = False) -> str:
+def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout: bool = False) -> str:
     """Return a text that updates the routes in the kernel. A port without instances looks unpublished.
 
     `hurries`: the table has HURRY.
@@ -96,10 +100,10 @@ def routes_changed(table: str, before: Routes, after: Routes, *, hurries: bool =
     def rules(key: PortKey, route: ServiceRoute) -> Iterator[str]:
         for version, family, backends in (("ipv4", "ip", route.four), ("ipv6", "ip6", route.six)):
             if backends:
-                if hurries and key[0] == "tcp":
-                    yield hurry(family)
-                places = in_turn(f"{address} . {at}" for address, at in backends)
-                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} to {places}"
+                if has_syn_timeout and key[0] == "tcp":
+                    yield syn_timeout_rule(family)
+                targets = round_robin(f"{address} . {target_port}" for address, target_port in backends)
+                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} to {targets}"
 
     lines = [*chains_changed(table, "services", before, after, rules)]
     remote = {backend for route in after.values() for backend in route.remote}
@@ -109,35 +113,35 @@ def routes_changed(table: str, before: Routes, after: Routes, *, hurries: bool =
 
 
 def chains_changed(
-    table: str, choice: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
+    table: str, map_name: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
 ) -> Iterator[str]:
     """Yield what updates the chains that the map `choice` leads to, one for each key; each changes as a whole."""
     for key in before.keys() - after.keys():
-        element, chain = _names(choice, key)
-        yield f"delete element inet {table} {choice} {{ {element} }}"
+        element, chain = _names(map_name, key)
+        yield f"delete element inet {table} {map_name} {{ {element} }}"
         yield f"flush chain inet {table} {chain}"
         yield f"delete chain inet {table} {chain}"
     for key, route in after.items():
         if before.get(key) != route:
-            element, chain = _names(choice, key)
+            element, chain = _names(map_name, key)
             yield f"add chain inet {table} {chain}"
             yield f"flush chain inet {table} {chain}"
             yield from (f"add rule inet {table} {chain} {rule}" for rule in rules(key, route))
-            yield f"add element inet {table} {choice} {{ {element} : jump {chain} }}"
+            yield f"add element inet {table} {map_name} {{ {element} : jump {chain} }}"
 
 
-def _names(choice: str, key: PortKey | str) -> tuple[str, str]:
+def _names(map_name: str, key: PortKey | str) -> tuple[str, str]:
     element = key if isinstance(key, str) else f"{key[0]} . {key[1]}"
-    return element, f"{choice}_{re.sub(r'[^0-9a-z]', '_', element)}"
+    return element, f"{map_name}_{re.sub(r'[^0-9a-z]', '_', element)}"
 
 
-def in_turn(places: Iterable[str]) -> str:
+def round_robin(targets: Iterable[str]) -> str:
     """Return the expression that chooses the next of some places for each connection."""
-    numbered = [f"{number} : {place}" for number, place in enumerate(places)]
+    numbered = [f"{number} : {target}" for number, target in enumerate(targets)]
     return f"numgen inc mod {len(numbered)} map {{ {', '.join(numbered)} }}"
 
 
-def hurry(family: str) -> str:
+def syn_timeout_rule(family: str) -> str:
     """Return the rule that has the kernel forget soon where an unanswered connection leads."""
     version = "6" if family == "ip6" else "4"
     return f'meta nfproto ipv{version} meta l4proto tcp ct timeout set "hurry{version}"'
@@ -145,8 +149,8 @@ def hurry(family: str) -> str:
 
 def _remote(table: str, remote: Iterable[Backend]) -> Iterator[str]:
     for version in ("4", "6"):
-        places = sorted(each for each in remote if (":" in each[0]) == (version == "6"))
+        targets = sorted(each for each in remote if (":" in each[0]) == (version == "6"))
         yield f"flush set inet {table} remote{version}"
-        if places:
-            elements = ", ".join(f"{address} . {at}" for address, at in places)
+        if targets:
+            elements = ", ".join(f"{address} . {target_port}" for address, target_port in targets)
             yield f"add element inet {table} remote{version} {{ {elements} }}"

@@ -16,13 +16,13 @@ from pathlib import Path
 from node.base.host.durable_file import ensure_content
 
 NAME = "fofoca-container"
-FOR_SYSTEMD = f"{NAME}-systemd"
-LXCS_OWN = "lxc-container-default-cgns"
+SYSTEMD_PROFILE = f"{NAME}-systemd"
+LXC_DEFAULT_PROFILE = "lxc-container-default-cgns"
 ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 LOADED = Path("/sys/kernel/security/apparmor/profiles")
 LOAD_TIMEOUT_S = 20.0
 
-NEVER = (
+DENIED_PATHS = (
     "/proc/kcore",
     "/proc/kmem",
     "/proc/mem",
@@ -35,21 +35,21 @@ NEVER = (
 )
 """Paths that may be neither read nor written."""
 
-ONLY_READ = ("/proc/acpi/**", "/proc/bus/**", "/proc/fs/**", "/proc/irq/**", "/proc/sys/**")
-BESIDE_GROUPS = ("/sys/[^f]**", "/sys/f[^s]**", "/sys/fs/[^c]**", "/sys/fs/c[^g]**")
+READ_ONLY_PATHS = ("/proc/acpi/**", "/proc/bus/**", "/proc/fs/**", "/proc/irq/**", "/proc/sys/**")
+SYS_EXCEPT_CGROUP = ("/sys/[^f]**", "/sys/f[^s]**", "/sys/fs/[^c]**", "/sys/fs/c[^g]**")
 """All of /sys but /sys/fs/cgroup: what is denied no other rule can allow."""
 
 
-def chosen(loaded: str, *, systemd: bool) -> str:
+def select_profile(loaded: str, *, systemd: bool) -> str:
     """Return a container's profile, by what `ensure` returned."""
-    return FOR_SYSTEMD if systemd and loaded == NAME else loaded
+    return SYSTEMD_PROFILE if systemd and loaded == NAME else loaded
 
 
 def profiles() -> str:
-    return profile() + profile(FOR_SYSTEMD, BESIDE_GROUPS)
+    return profile() + profile(SYSTEMD_PROFILE, SYS_EXCEPT_CGROUP)
 
 
-def profile(name: str = NAME, of_sys: tuple[str, ...] = ("/sys/**",)) -> str:
+def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",)) -> str:
     """`of_sys`: what of /sys may only be read."""
     rules = [
         "file,",
@@ -69,8 +69,8 @@ def profile(name: str = NAME, of_sys: tuple[str, ...] = ("/sys/**",)) -> str:
         "deny pivot_root,",
         "deny capability mac_admin,",
         "deny capability mac_override,",
-        *(f"deny {path} rwklx," for path in NEVER),
-        *(f"deny {path} wkl," for path in (*ONLY_READ, *of_sys)),
+        *(f"deny {path} rwklx," for path in DENIED_PATHS),
+        *(f"deny {path} wkl," for path in (*READ_ONLY_PATHS, *read_only_sys)),
     ]
     body = "".join(f"  {rule}\n" for rule in rules)
     return f"profile {name} flags=(attach_disconnected,mediate_deleted) {{\n{body}}}\n"
@@ -91,7 +91,7 @@ def ensure(file: Path) -> str | None:
         loaded = LOADED.read_text() if LOADED.exists() else ""
     except OSError:
         return None
-    return LXCS_OWN if f"{LXCS_OWN} " in loaded else "unconfined"
+    return LXC_DEFAULT_PROFILE if f"{LXC_DEFAULT_PROFILE} " in loaded else "unconfined"
 
 
 def _load(file: Path) -> bool:

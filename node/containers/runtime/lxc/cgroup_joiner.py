@@ -15,17 +15,17 @@ from node.base.host.cgroups import PAYLOAD, PIVOT, Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.containers.runtime import supervisor
 from node.containers.runtime.lxc.limits import group_limits
-from node.containers.runtime.lxc.paths import OWN_GROUP
+from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.spec import ContainerSpec
 
 SOURCE = Path(__file__).parents[1] / "join.c"
 COMPILERS = ("cc", "gcc", "clang")
 FLAGS = (("-Os", "-shared", "-fPIC", "-s"), ("-shared", "-fPIC"))
-SHARED = ("memory", "pids")
+SHARED_CONTROLLERS = ("memory", "pids")
 """Controllers for which LXC's own processes share one group, so that they count neither for a container nor for the
 agent."""
 TIMEOUT_S = 10
-Orders = list[tuple[str, object]]
+Directives = list[tuple[str, object]]
 
 
 def build(cache: Path, lxc_execute: str) -> Path | None:
@@ -37,23 +37,23 @@ def build(cache: Path, lxc_execute: str) -> Path | None:
             return False
         env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "?"}
         try:
-            done = subprocess.run([lxc_execute], env=env, capture_output=True, timeout=TIMEOUT_S, check=False)
+            result = subprocess.run([lxc_execute], env=env, capture_output=True, timeout=TIMEOUT_S, check=False)
         except (OSError, subprocess.TimeoutExpired):
             return False
-        return done.returncode == supervisor.USAGE_ERROR
+        return result.returncode == supervisor.USAGE_ERROR
 
-    return supervisor.compiled(SOURCE, cache, COMPILERS, FLAGS, works)
+    return supervisor.ensure_compiled(SOURCE, cache, COMPILERS, FLAGS, works)
 
 
-class Joining:
+class CgroupJoiner:
     """The joining for one agent's containers; without the library it is used for none."""
 
     def __init__(self, library: Path | None, cgroups: Cgroups) -> None:
         self._built = library
         self._library = library = library if cgroups.layout.has_v1 else None
         self._cgroups = cgroups
-        shared = dict.fromkeys(map(cgroups.layout.having, SHARED)) if library is not None else ()
-        self._monitors = ":".join(map(self._made, shared))
+        shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, SHARED_CONTROLLERS)) if library is not None else ()
+        self._monitors = ":".join(map(self._ensure_pivot_group, shared))
 
     @property
     def has_library(self) -> bool:
@@ -63,44 +63,46 @@ class Joining:
         """Return those that load the library into lxc-execute, and say whether the command is to be process 1."""
         if self._built is None:
             return {}
-        return {"LD_PRELOAD": str(self._built), **({"FOFOCA_FIRST": "1"} if self.makes_first(spec) else {})}
+        return {"LD_PRELOAD": str(self._built), **({"FOFOCA_FIRST": "1"} if self.runs_as_init(spec) else {})}
 
-    def makes_first(self, spec: ContainerSpec) -> bool:
+    def runs_as_init(self, spec: ContainerSpec) -> bool:
         """Whether the command is process 1 inside; without a library LXC's init is."""
         return self._built is not None and spec.first and not spec.within
 
-    def serves(self, spec: ContainerSpec) -> bool:
+    def applies_to(self, spec: ContainerSpec) -> bool:
         """Whether it is used for a container. Not if it shares a network: on Linux 5.15 and older, LXC's first process
         then joins as a user who may not."""
-        with_others = spec.host_network or (spec.network is not None and spec.network.group)
-        return self._library is not None and not (spec.within or with_others)
+        shares_network = spec.host_network or (spec.network is not None and spec.network.group)
+        return self._library is not None and not (spec.within or shares_network)
 
-    def makes_groups(self, spec: ContainerSpec) -> bool:
+    def creates_groups(self, spec: ContainerSpec) -> bool:
         """Whether the supervisor can make all groups. Groups with limits must exist before."""
-        return self.serves(spec) and self._planned(spec) is not None
+        return self.applies_to(spec) and self._planned_writes(spec) is not None
 
-    def orders(self, spec: ContainerSpec) -> Orders:
+    def directives(self, spec: ContainerSpec) -> Directives:
         """Return the supervisor's orders: the groups to make before it starts LXC, and to remove afterwards."""
-        if not self.serves(spec):
+        if not self.applies_to(spec):
             return []
         layout = self._cgroups.layout
-        home = layout.having("name=systemd") or layout.hierarchies[0]
+        home = layout.hierarchy_for("name=systemd") or layout.hierarchies[0]
         return [
             ("library", self._library),
             ("monitor", self._monitors),
             ("home", f"{home.mount}/{self._cgroups.root}/{spec.name}/monitor"),
-            *(("limit", f"{file} {value}") for file, value in self._planned(spec) or self._own(spec)),
+            *(("limit", f"{file} {value}") for file, value in self._planned_writes(spec) or self._inner_writes(spec)),
         ]
 
-    def _planned(self, spec: ContainerSpec) -> list[tuple[str, str]] | None:
-        return None if spec.limits.devices else self._cgroups.planned(spec.name, group_limits(spec), OWN_GROUP)
+    def _planned_writes(self, spec: ContainerSpec) -> list[tuple[str, str]] | None:
+        return (
+            None if spec.limits.devices else self._cgroups.plan_writes(spec.name, group_limits(spec), CONTAINER_GROUP)
+        )
 
-    def _own(self, spec: ContainerSpec) -> Iterator[tuple[str, str]]:
+    def _inner_writes(self, spec: ContainerSpec) -> Iterator[tuple[str, str]]:
         """Of the group that the container itself gets."""
-        for unified, file, value in self._cgroups.own(spec.name, group_limits(spec)):
+        for unified, file, value in self._cgroups.inner_writes(spec.name, group_limits(spec)):
             group = self._cgroups.directory(file.partition(".")[0], spec.name)
             if group is not None and not unified:
-                yield f"{group}/{OWN_GROUP}/{file}", value
+                yield f"{group}/{CONTAINER_GROUP}/{file}", value
 
     def environment(self, name: str, workdir: str, owner: int) -> tuple[str, ...]:
         """Return the variables that configure join.c for lxc-attach.
@@ -111,20 +113,20 @@ class Joining:
         if self._built is None:
             return ()
         groups = (
-            f"{hierarchy.mount}/{self._cgroups.root}/{name}/{PAYLOAD}/{OWN_GROUP}/{_file(hierarchy)}"
+            f"{hierarchy.mount}/{self._cgroups.root}/{name}/{PAYLOAD}/{CONTAINER_GROUP}/{_join_file(hierarchy)}"
             for hierarchy in self._cgroups.layout.hierarchies
             if self._library is not None
         )
         variables = {"GROUPS": ":".join(groups), "WORKDIR": workdir, "OWNER": owner}
         return f"LD_PRELOAD={self._built}", *(f"FOFOCA_{key}={value}" for key, value in variables.items())
 
-    def _made(self, hierarchy: Hierarchy | None) -> str:
+    def _ensure_pivot_group(self, hierarchy: Hierarchy | None) -> str:
         assert hierarchy is not None, "factory.py has verified that the controller exists"
         group = f"{hierarchy.mount}/{self._cgroups.root}/{PIVOT}"
         os.makedirs(group, exist_ok=True)
-        return f"{group}/{_file(hierarchy)}"
+        return f"{group}/{_join_file(hierarchy)}"
 
 
-def _file(hierarchy: Hierarchy) -> str:
+def _join_file(hierarchy: Hierarchy) -> str:
     """Where a process joins that has no threads; on v1 without waiting for all that fork just now."""
     return "cgroup.procs" if hierarchy.unified else "tasks"

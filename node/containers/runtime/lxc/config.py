@@ -18,7 +18,7 @@ from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.lxc import apparmor, files, limits, network, security, systemd
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
-from node.containers.runtime.lxc.paths import OWN_GROUP, HostFacts, Line, LxcPaths
+from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
 from node.containers.runtime.lxc.warm_containers import PREFIX
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 
@@ -26,28 +26,28 @@ SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
 """LXC splits overlay paths at colons and mount entries at blanks, and has no quoting."""
 
 
-def text(spec: ContainerSpec, places: LxcPaths, host: HostFacts) -> str:
+def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
     lines = [
         *_identity(spec, host),
-        *systemd.lines(spec, places, host),
-        *files.lines(spec, places),
-        *network.lines(spec.network, places.cgroup, places.network_up, places.network_of, host=spec.host_network),
+        *systemd.lines(spec, paths, host),
+        *files.lines(spec, paths),
+        *network.lines(spec.network, paths.cgroup, paths.network_up, paths.network_of, host=spec.host_network),
         *_sysctls(spec),
-        *_cgroups(places),
-        *limits.lines(spec, places.devices, host),
-        *security.lines(spec, places, host),
+        *_cgroups(paths),
+        *limits.lines(spec, paths.devices, host),
+        *security.lines(spec, paths, host),
         *_environment(spec),
-        *(_without_traces(spec) if spec.name.startswith(PREFIX) else ()),
+        *(_reuse_lines(spec) if spec.name.startswith(PREFIX) else ()),
     ]
-    return "".join(map(_text, lines))
+    return "".join(map(_format_line, lines))
 
 
 def oom_score_line(spec: ContainerSpec) -> str:
     """Return the only line that may change while the container runs."""
-    return _text(("lxc.proc.oom_score_adj", spec.oom_score))
+    return _format_line(("lxc.proc.oom_score_adj", spec.oom_score))
 
 
-def _text(line: Line) -> str:
+def _format_line(line: Line) -> str:
     text = "{} = {}".format(*line)
     if "\n" in text:
         raise SpecError(f"An LXC configuration line cannot contain a line break: {text!r}.")
@@ -60,7 +60,7 @@ def arguments(spec: ContainerSpec) -> list[str]:
     A user of the host gets his environment from the launcher: nothing of his may reach what runs as another.
     """
     if spec.session is not None and not spec.name.startswith(PREFIX):
-        return ["--", launcher.PROGRAM, "run", launcher.ORDERS]
+        return ["--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
     options = []
     for key, value in spec.env:
         if "\n" in key + value:
@@ -73,7 +73,7 @@ def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
     if spec.user_base:
         yield from _id_maps(spec)
     if host.apparmor_profile is not None:
-        yield "lxc.apparmor.profile", apparmor.chosen(host.apparmor_profile, systemd=spec.systemd)
+        yield "lxc.apparmor.profile", apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd)
         yield "lxc.apparmor.allow_incomplete", 1  # kernels differ in what of AppArmor they have
     yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"
     yield "lxc.proc.oom_score_adj", spec.oom_score
@@ -99,16 +99,16 @@ def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
         yield "lxc.hook.mount", f'/bin/sh -c "{"; ".join(steps)}"'
 
 
-def _cgroups(places: LxcPaths) -> Iterator[Line]:
+def _cgroups(paths: LxcPaths) -> Iterator[Line]:
     """Return the keys for control groups, also for existing ones, which LXC without join.c refuses to use."""
-    yield "lxc.cgroup.dir.container", f"{places.cgroup}/{PAYLOAD}/{OWN_GROUP}"
-    yield "lxc.cgroup.dir.monitor", f"{places.cgroup}/monitor"
-    yield "lxc.cgroup.dir.monitor.pivot", places.cgroup_pivot
-    for is_v2, file, value in () if places.joins else places.own_limits:
+    yield "lxc.cgroup.dir.container", f"{paths.cgroup}/{PAYLOAD}/{CONTAINER_GROUP}"
+    yield "lxc.cgroup.dir.monitor", f"{paths.cgroup}/monitor"
+    yield "lxc.cgroup.dir.monitor.pivot", paths.cgroup_pivot
+    for is_v2, file, value in () if paths.joins else paths.own_limits:
         yield f"lxc.{'cgroup2' if is_v2 else 'cgroup'}.{file}", value
 
 
-def _without_traces(spec: ContainerSpec) -> Iterator[Line]:
+def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
     """Return keys that remove traces of earlier tasks in a kept container.
 
     Closed connections must not hold their port for another minute. The hook enters the container's network namespace

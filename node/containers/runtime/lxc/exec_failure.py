@@ -56,28 +56,30 @@ def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
                 f"cannot set sysctl {setting}: this kernel has no such setting for a container's network, or rejects "
                 "the value"
             )
-    told = [error for error in errors if not error.startswith(NOISE)] or errors
-    return "; ".join(told[:REASON_LINES])
+    relevant = [error for error in errors if not error.startswith(NOISE)] or errors
+    return "; ".join(relevant[:REASON_LINES])
 
 
-def explain_exec_failure(spec: ContainerSpec | None, ending: Exit) -> Exit:
+def explain_exec_failure(spec: ContainerSpec | None, exit_: Exit) -> Exit:
     """Return the exit as a shell would report it, with the reason, if the image shows one; else unchanged."""
-    if spec is None or spec.rootfs is None or ending.exit_code != NOT_EXECUTED:
-        return ending
+    if spec is None or spec.rootfs is None or exit_.exit_code != NOT_EXECUTED:
+        return exit_
     command = spec.argv[0]
     path = dict(spec.env).get("PATH", DEFAULT_PATH)
-    places = [command] if "/" in command else [f"{place}/{command}" for place in path.split(":")]
+    candidates = [command] if "/" in command else [f"{path_entry}/{command}" for path_entry in path.split(":")]
     roots = (spec.rootfs, *spec.bases)
-    files = [file for place in places if (file := locate(roots, os.path.join(spec.workdir, place))) is not None]
+    files = [
+        file for path_entry in candidates if (file := locate(roots, os.path.join(spec.workdir, path_entry))) is not None
+    ]
     if not files:
-        return replace(ending, exit_code=NOT_FOUND, error=f"command {command} was not found in the image")
-    why = [_obstacle(roots, file) for file in files]
-    if all(why):
-        return replace(ending, exit_code=NOT_EXECUTABLE, error=f"cannot execute {command}: {why[0]}")
-    return ending
+        return replace(exit_, exit_code=NOT_FOUND, error=f"command {command} was not found in the image")
+    reasons = [_not_executable_reason(roots, file) for file in files]
+    if all(reasons):
+        return replace(exit_, exit_code=NOT_EXECUTABLE, error=f"cannot execute {command}: {reasons[0]}")
+    return exit_
 
 
-def _obstacle(roots: tuple[Path, ...], file: Path) -> str:
+def _not_executable_reason(roots: tuple[Path, ...], file: Path) -> str:
     """Return why the kernel would not execute a file of the image; "" if it would try."""
     status = file.lstat()
     if not stat.S_ISREG(status.st_mode):
@@ -88,21 +90,21 @@ def _obstacle(roots: tuple[Path, ...], file: Path) -> str:
         head = opened.read(HEAD_BYTES)
     if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
         return "its first line has a Windows line ending (\\r\\n), so its interpreter is not found"
-    if machine := _foreign_machine(head):
-        return f"it was built for {machine}, but this node is {platforms.here().architecture}"
-    interpreter = _script_interpreter(head) if head.startswith(b"#!") else loader(head)
+    if machine := _foreign_architecture(head):
+        return f"it was built for {machine}, but this node is {platforms.host_platform().architecture}"
+    interpreter = _script_interpreter(head) if head.startswith(b"#!") else elf_loader(head)
     if interpreter and locate(roots, interpreter) is None:
         return f"it needs {interpreter}, which is not in the image"
     return ""
 
 
-def _foreign_machine(head: bytes) -> str:
+def _foreign_architecture(head: bytes) -> str:
     """Return the kind of machine that a program is for, "" if this host can run it."""
     if not head.startswith(b"\x7fELF") or len(head) < 20:
         return ""
     name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another architecture")
-    own = platforms.here().architecture
-    return "" if name in (own, _ALSO_RUNS.get(own)) else name
+    native = platforms.host_platform().architecture
+    return "" if name in (native, _ALSO_RUNS.get(native)) else name
 
 
 def _script_interpreter(head: bytes) -> str:
@@ -110,7 +112,7 @@ def _script_interpreter(head: bytes) -> str:
     return os.fsdecode(words[0]) if words else ""
 
 
-def loader(head: bytes) -> str:
+def elf_loader(head: bytes) -> str:
     """Return the program that loads a dynamically linked one; "" if there is none in its first bytes."""
     if not head.startswith(_ELF64) or len(head) < 64:
         return ""

@@ -19,42 +19,42 @@ _TMPFS = "rw,nosuid,nodev,mode=1777"
 def staged_targets(spec: ContainerSpec) -> list[str]:
     """Where the directories go that are made ready on the host, in the order of `Places.mounts`."""
     files = spec.files
-    targets = [each.target for each in files.volume_folders]
+    targets = [each.target for each in files.volume_directories]
     targets += [files.scratch.target] if files.scratch else []
     return targets + ([SECRETS_TARGET] if files.secrets else [])
 
 
-def lines(spec: ContainerSpec, places: LxcPaths) -> Iterator[Line]:
-    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, places.lowers))}:{places.delta}"
-    if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", places.overlay_options))):
+def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
+    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, paths.lowers))}:{paths.delta}"
+    if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", paths.overlay_options))):
         yield "lxc.rootfs.options", options
     yield "lxc.hook.version", 1
-    if not places.joins:
-        yield "lxc.hook.start-host", f">{places.ready}"
+    if not paths.joins:
+        yield "lxc.hook.start-host", f">{paths.ready}"
     # The kernel refuses to mount /sys for another owner's network: then it is one of the host folders.
     yield "lxc.mount.auto", "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
-    for place, target in places.host_folders:
-        yield _entry(place, target, "none", "rbind")
-    yield from _control_groups(places, writable=spec.systemd)
+    for source, target in paths.host_folders:
+        yield _entry(source, target, "none", "rbind")
+    yield from _control_groups(paths, writable=spec.systemd)
     yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
-    for target, size_bytes in places.in_memory:
+    for target, size_bytes in paths.in_memory:
         yield _entry("tmpfs", target, "tmpfs", f"{_TMPFS},size={size_bytes}")
-    for place, target in places.mounts:
-        yield _entry(place, target, "none", "bind")
-    for path, target in places.files:
+    for source, target in paths.mounts:
+        yield _entry(source, target, "none", "bind")
+    for path, target in paths.files:
         yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # one that others can't read is left out
-    if places.program is not None:
-        yield "lxc.mount.entry", f"{places.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
+    if paths.program is not None:
+        yield "lxc.mount.entry", f"{paths.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
     yield "lxc.pty.max", 16
 
 
-def _control_groups(places: LxcPaths, *, writable: bool) -> Iterator[Line]:
+def _control_groups(paths: LxcPaths, *, writable: bool) -> Iterator[Line]:
     """Where the JVM, Go, Node and others look for what they may use. Not by LXC's `cgroup` of lxc.mount.auto: that
     takes twice as many mounts on v1."""
     options = f"bind,{'rw' if writable else 'ro'},nosuid,nodev,noexec"
-    if any(name for _, name in places.own_groups):
-        yield _entry(places.group_points, "/sys/fs/cgroup", "none", options)
-    for group, name in places.own_groups:
+    if any(name for _, name in paths.own_groups):
+        yield _entry(paths.group_points, "/sys/fs/cgroup", "none", options)
+    for group, name in paths.own_groups:
         yield _entry(group, f"/sys/fs/cgroup/{name}", "none", options)
 
 

@@ -18,7 +18,7 @@ from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.mounts import new_volumes
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.base.host.mounts.staged_mounts import StagedMounts
-from node.containers.images.stack import merged
+from node.containers.images.stack import merged_directories
 from node.containers.network import rates
 from node.containers.network.interface import host_end
 from node.containers.runtime import launcher
@@ -27,18 +27,18 @@ from node.containers.runtime.lxc import host_user, layer_usage, mounts, network
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.masked_paths import MaskedPaths
 from node.containers.runtime.lxc.mounts import MountPlan
-from node.containers.runtime.lxc.paths import OWN_GROUP, PROGRAM, LxcPaths
+from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
-from node.containers.runtime.lxc.supplementary_groups import before_command
+from node.containers.runtime.lxc.supplementary_groups import groups_prefix
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 
 PLANS_MAX = 64
 
-FOR_ALL = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
+WORLD_WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
 """Folders in which every user of a container may write."""
 
 
-class Surroundings:
+class ContainerFilesystems:
     """The files of all containers of one agent. `root`: its runtime's directory; `containers`: one directory each."""
 
     def __init__(self, root: Path, containers: Path, cgroups: Cgroups, shared: SharedFiles) -> None:
@@ -49,7 +49,7 @@ class Surroundings:
         self._masked = MaskedPaths()
         self._plans: dict[object, MountPlan] = {}
         """The plans for images that have all mount points, by what each plan depends on."""
-        self._sized: dict[str, Path] = {}
+        self._sized_layers: dict[str, Path] = {}
         self._root = containers
         self._cgroups = cgroups
         self._shared = shared
@@ -59,40 +59,44 @@ class Surroundings:
 
         Raises StartError, MountError, HostError, OSError.
         """
-        known = self._plans.get(_alike(spec))
-        lowers = self._lowers(spec, is_known=known is not None)
-        places = self._host_folders(spec, self._places(spec, lowers, joins))
-        plan = known or self._plan(spec, places)
-        files, single = (*spec.host_files, *spec.files.configs), spec.files.volume_files
-        shown = tuple((each.path, target) for each, target in zip(files, plan.files, strict=True))
-        shown += tuple((self._volume(spec, each), to) for each, to in zip(single, plan.volume_files, strict=True))
-        make_file_points(places.delta, lowers, shown, spec.user_base)
-        if spec.session is not None or spec.script:
-            host_user.write_job_files(places.delta, spec, self._shared.launcher)
-        staged = sorted(self._stage(spec, lowers, plan, shown), key=lambda each: each[1].count("/"))
-        places = replace(
-            places, in_memory=plan.in_memory, mounts=(*places.mounts, *staged), files=shown[: len(spec.host_files)]
+        cached_plan = self._plans.get(_plan_key(spec))
+        lowers = self._lowers(spec, is_known=cached_plan is not None)
+        paths = self._stage_host_directories(spec, self._base_paths(spec, lowers, joins))
+        plan = cached_plan or self._plan(spec, paths)
+        files, volume_files = (*spec.host_files, *spec.files.configs), spec.files.volume_files
+        file_mounts = tuple((each.path, target) for each, target in zip(files, plan.files, strict=True))
+        file_mounts += tuple(
+            (self._volume(spec, each), to) for each, to in zip(volume_files, plan.volume_files, strict=True)
         )
-        return replace(places, network_up=self._rate(spec))
+        make_file_points(paths.delta, lowers, file_mounts, spec.user_base)
+        if spec.session is not None or spec.script:
+            host_user.write_job_files(paths.delta, spec, self._shared.launcher)
+        staged = sorted(self._stage(spec, lowers, plan, file_mounts), key=lambda each: each[1].count("/"))
+        paths = replace(
+            paths, in_memory=plan.in_memory, mounts=(*paths.mounts, *staged), files=file_mounts[: len(spec.host_files)]
+        )
+        return replace(paths, network_up=self._write_rate_script(spec))
 
-    def _plan(self, spec: ContainerSpec, places: LxcPaths) -> MountPlan:
+    def _plan(self, spec: ContainerSpec, paths: LxcPaths) -> MountPlan:
         """Return where its mounts go, having made what is missing there; an image is looked at once for all alike."""
         plan = mounts.plan(spec)
-        make_mount_points(places.delta, places.lowers, plan.points, spec.user_base)
+        make_mount_points(paths.delta, paths.lowers, plan.points, spec.user_base)
         if plan.tmp_in_root:
-            make_world_writable(places.delta, places.lowers, mounts.TEMPORARY, spec.user_base)
-        made = os.listdir(places.delta) != ["etc"] or any(point.startswith("/etc") for point in plan.points)
-        if not made and spec.host_folders is None:
+            make_world_writable(paths.delta, paths.lowers, mounts.TEMPORARY, spec.user_base)
+        created = os.listdir(paths.delta) != ["etc"] or any(point.startswith("/etc") for point in plan.points)
+        if not created and spec.host_folders is None:
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            self._plans[_alike(spec)] = plan
+            self._plans[_plan_key(spec)] = plan
         return plan
 
-    def takes_little(self, spec: ContainerSpec) -> bool:
+    def is_lightweight(self, spec: ContainerSpec) -> bool:
         """Whether one like it was made before, and there is nothing to make but a handful of small files."""
-        plan = self._plans.get(_alike(spec))
-        own = spec.files.root_bytes or spec.session is not None or spec.script
-        return plan is not None and not (own or plan.staged or plan.over_image or plan.files or plan.volume_files)
+        plan = self._plans.get(_plan_key(spec))
+        needs_extra_setup = spec.files.root_bytes or spec.session is not None or spec.script
+        return plan is not None and not (
+            needs_extra_setup or plan.staged or plan.over_image or plan.files or plan.volume_files
+        )
 
     def started(self, name: str) -> None:
         """Release what was needed only to start the container."""
@@ -100,7 +104,7 @@ class Surroundings:
 
     def clear(self, name: str) -> None:
         """Unmount everything of a container. Idempotent. The caller removes its directory."""
-        self._sized.pop(name, None)
+        self._sized_layers.pop(name, None)
         self.staging.release(name)
         self.staging.release(_host_tree(name))
 
@@ -117,7 +121,7 @@ class Surroundings:
         self.images.release_all()
         self.staging.release_all()
 
-    def _rate(self, spec: ContainerSpec) -> Path | None:
+    def _write_rate_script(self, spec: ContainerSpec) -> Path | None:
         if spec.network is None or not spec.network.rate_in or spec.network.group:
             return None
         path = self._root / spec.name / "network_up"
@@ -132,95 +136,106 @@ class Surroundings:
             return self._root.joinpath(spec.name, "fs", "delta")
         image = self._root / spec.name / "layer"
         layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, (spec.user_base,) * 2) / "delta"
-        self._sized[spec.name] = layer
+        self._sized_layers[spec.name] = layer
         return layer
 
-    def has_room(self, name: str) -> bool:
+    def has_free_space(self, name: str) -> bool:
         """Whether another task may follow in the same container; checked before each one if there is a limit."""
-        return name not in self._sized or not layer_usage.is_used_up(self._sized[name])
+        return name not in self._sized_layers or not layer_usage.is_used_up(self._sized_layers[name])
 
     def is_littered(self, name: str) -> bool:
         """Whether tasks have left too many files over the container's image on the host's disk. Blocks."""
-        return name not in self._sized and layer_usage.is_littered(self._root / name / "fs" / "delta")
+        return name not in self._sized_layers and layer_usage.is_littered(self._root / name / "fs" / "delta")
 
-    def _host_folders(self, spec: ContainerSpec, places: LxcPaths) -> LxcPaths:
+    def _stage_host_directories(self, spec: ContainerSpec, paths: LxcPaths) -> LxcPaths:
         """Make its layer, and ready what it has of this host's own files."""
-        asked = spec.host_folders
-        if spec.session is not None and not self._shared.sets_groups and not (asked is not None and asked.system):
+        requested = spec.host_folders
+        if (
+            spec.session is not None
+            and not self._shared.can_set_groups
+            and not (requested is not None and requested.system)
+        ):
             raise StartError(spec.name, "host users cannot run in an image on this node (install gcc or musl-tools)")
-        network.write_etc(places.delta, spec, places.lowers)
-        if asked is None:
-            return places
-        ids = spec.ids if asked.system else None
-        tree = self.staging.host_files(_host_tree(spec.name), self._root.parent, asked.writable, ids)
-        own: list[tuple[Path, str]] = []
-        folders = asked.writable
-        if asked.system:
-            shutil.rmtree(places.delta / "etc")
-            folders = host_user.make_frame(places.delta, spec.user_base)
-            own = host_user.etc_mounts(self._root / spec.name / "etc", places.delta, spec)
-        shown = [(tree / folder[1:], folder) for folder in folders]
+        network.write_etc(paths.delta, spec, paths.lowers)
+        if requested is None:
+            return paths
+        ids = spec.ids if requested.system else None
+        tree = self.staging.host_files(_host_tree(spec.name), self._root.parent, requested.writable, ids)
+        etc_mounts: list[tuple[Path, str]] = []
+        directories = requested.writable
+        if requested.system:
+            shutil.rmtree(paths.delta / "etc")
+            directories = host_user.make_root_skeleton(paths.delta, spec.user_base)
+            etc_mounts = host_user.etc_mounts(self._root / spec.name / "etc", paths.delta, spec)
+        host_mounts = [(tree / directory[1:], directory) for directory in directories]
         if spec.host_network:
-            shown.append((self.staging.read_only(_host_tree(spec.name), Path("/sys")), "/sys"))
-        if asked.agent:
-            shown.append((Path(asked.agent), launcher.AGENT_FOLDER))
-        targets = [target for _, target in shown]
-        make_mount_points(places.delta, places.lowers, targets, spec.user_base)
-        return replace(places, host_folders=tuple(shown), mounts=tuple(own))
+            host_mounts.append((self.staging.read_only(_host_tree(spec.name), Path("/sys")), "/sys"))
+        if requested.agent:
+            host_mounts.append((Path(requested.agent), launcher.AGENT_DIRECTORY))
+        targets = [target for _, target in host_mounts]
+        make_mount_points(paths.delta, paths.lowers, targets, spec.user_base)
+        return replace(paths, host_folders=tuple(host_mounts), mounts=tuple(etc_mounts))
 
     def _stage(
-        self, spec: ContainerSpec, lowers: tuple[Path, ...], plan: MountPlan, shown: Sequence[tuple[Path, str]]
+        self, spec: ContainerSpec, lowers: tuple[Path, ...], plan: MountPlan, file_mounts: Sequence[tuple[Path, str]]
     ) -> Iterator[tuple[Path, str]]:
         """Yield directories made ready on the host, each with where it goes; `shown`: files, and where they will go."""
-        asked, base, name, stage = spec.files, spec.user_base, spec.name, self.staging
+        requested, base, name, stage = spec.files, spec.user_base, spec.name, self.staging
 
-        def make_file_points_in(place: Path, target: str) -> None:
-            inside = [(path, to.removeprefix(target)) for path, to in shown if to.startswith(f"{target}/")]
-            make_file_points(place, (), inside, base)
+        def make_file_points_in(source: Path, target: str) -> None:
+            inside = [(path, to.removeprefix(target)) for path, to in file_mounts if to.startswith(f"{target}/")]
+            make_file_points(source, (), inside, base)
 
         for target, size_bytes in plan.over_image:
-            place = stage.memory(name, size_bytes, merged(lowers, target), base, plan.within(target))
-            if target in plan.roots_alone:
-                place.chmod(0o755)
-            make_file_points_in(place, target)
-            yield place, target
+            source = stage.memory(name, size_bytes, merged_directories(lowers, target), base, plan.within(target))
+            if target in plan.root_only:
+                source.chmod(0o755)
+            make_file_points_in(source, target)
+            yield source, target
         targets = iter(plan.staged)
-        for each in asked.volume_folders:
+        for each in requested.volume_directories:
             target = next(targets)
-            self._begin_volume(spec, each, target)
-            place = self._volume(spec, each)
+            self._initialize_volume(spec, each, target)
+            source = self._volume(spec, each)
             points = dict.fromkeys(plan.within(target), True)
-            points |= {to.removeprefix(target): path.is_dir() for path, to in shown if to.startswith(f"{target}/")}
+            points |= {
+                to.removeprefix(target): path.is_dir() for path, to in file_mounts if to.startswith(f"{target}/")
+            }
             new_volumes.make_points(each.root, each.owner, each.folder, points)
-            yield place, target
-        if asked.scratch is not None:
+            yield source, target
+        if requested.scratch is not None:
             image, target = self._root / name / "scratch", next(targets)
-            place = stage.scratch(name, image, asked.scratch.size_bytes, spec.command_host_ids)
-            if target in FOR_ALL:
-                place.chmod(0o1777)
-            make_mount_points(place, (), plan.within(target), base)
-            make_file_points_in(place, target)
-            yield place, target
-        if asked.secrets is not None:
-            yield stage.read_only(name, asked.secrets), next(targets)
-        if asked.configs:
-            folder = stage.read_only(name, asked.configs[0].path.parent)
-            places = plan.files[len(spec.host_files) :]
-            yield from ((folder / each.path.name, place) for each, place in zip(asked.configs, places, strict=True))
-        yield from shown[len(plan.files) :]
+            source = stage.scratch(name, image, requested.scratch.size_bytes, spec.command_host_ids)
+            if target in WORLD_WRITABLE:
+                source.chmod(0o1777)
+            make_mount_points(source, (), plan.within(target), base)
+            make_file_points_in(source, target)
+            yield source, target
+        if requested.secrets is not None:
+            yield stage.read_only(name, requested.secrets), next(targets)
+        if requested.configs:
+            directory = stage.read_only(name, requested.configs[0].path.parent)
+            config_targets = plan.files[len(spec.host_files) :]
+            yield from (
+                (directory / each.path.name, source)
+                for each, source in zip(requested.configs, config_targets, strict=True)
+            )
+        yield from file_mounts[len(plan.files) :]
 
     def _volume(self, spec: ContainerSpec, volume: VolumeMount) -> Path:
-        where = (spec.name, volume.root, volume.owner, volume.folder, volume.writable, spec.ids)
+        arguments = (spec.name, volume.root, volume.owner, volume.folder, volume.writable, spec.ids)
         if volume.is_file:
-            return self.staging.volume_file(*where)
-        return self.staging.volume(*where, spec.command_ids if spec.session is not None else (0, 0))
+            return self.staging.volume_file(*arguments)
+        return self.staging.volume(*arguments, spec.command_ids if spec.session is not None else (0, 0))
 
-    def _begin_volume(self, spec: ContainerSpec, volume: VolumeMount, target: str) -> None:
+    def _initialize_volume(self, spec: ContainerSpec, volume: VolumeMount, target: str) -> None:
         if not new_volumes.is_missing(volume.root, volume.owner, volume.folder):
             return
         images = (spec.rootfs, *spec.bases) if spec.rootfs is not None else ()
         with self._mounting:
-            new_volumes.begin(volume.root, volume.owner, volume.folder, merged(images, target), spec.command_ids)
+            new_volumes.initialize_volume(
+                volume.root, volume.owner, volume.folder, merged_directories(images, target), spec.command_ids
+            )
 
     def _lowers(self, spec: ContainerSpec, *, is_known: bool) -> tuple[Path, ...]:
         if spec.host_folders is not None and spec.host_folders.system:
@@ -238,9 +253,9 @@ class Surroundings:
         with nullcontext() if is_known else self._mounting:
             return self.images.ensure(root, spec.user_base)
 
-    def _places(self, spec: ContainerSpec, lowers: tuple[Path, ...], joins: bool) -> LxcPaths:
+    def _base_paths(self, spec: ContainerSpec, lowers: tuple[Path, ...], joins: bool) -> LxcPaths:
         shared = self._shared
-        masked_files, masked_folders = self._masked.files_and_folders(spec.privileges.masked_paths)
+        masked_files, masked_folders = self._masked.files_and_directories(spec.privileges.masked_paths)
         return LxcPaths(
             masked_files=masked_files,
             masked_folders=masked_folders,
@@ -251,21 +266,21 @@ class Surroundings:
             devices=self._root.joinpath(spec.name, "devices"),
             seccomp=shared.filter_for(spec),
             joins=joins,
-            own_limits=() if joins else tuple(self._cgroups.own(spec.name, group_limits(spec))),
+            own_limits=() if joins else tuple(self._cgroups.inner_writes(spec.name, group_limits(spec))),
             group_points=shared.group_points,
-            program=shared.launcher if before_command(spec) or spec.argv[0] == PROGRAM else None,
-            own_groups=tuple(self._cgroups.seen_inside(spec.name, OWN_GROUP, unified=spec.systemd)),
+            program=shared.launcher if groups_prefix(spec) or spec.argv[0] == PROGRAM else None,
+            own_groups=tuple(self._cgroups.container_mounts(spec.name, CONTAINER_GROUP, unified=spec.systemd)),
             cgroup=f"{self._cgroups.root}/{spec.name}",
             cgroup_pivot=f"{self._cgroups.root}/{PIVOT}",
         )
 
 
-def _alike(spec: ContainerSpec) -> object:
+def _plan_key(spec: ContainerSpec) -> object:
     """All that the plan of a container's mounts follows from, but for one with files of the host, which has its own."""
     image = (spec.rootfs, spec.bases, spec.user_base)
-    asked = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
+    requested = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
     kind = (spec.session is None, spec.script == "", spec.reuse == "")
-    return None if spec.host_folders is not None else (*image, *asked, *kind)
+    return None if spec.host_folders is not None else (*image, *requested, *kind)
 
 
 def _host_tree(container: str) -> str:

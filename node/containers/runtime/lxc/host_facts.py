@@ -17,9 +17,9 @@ LXCFS_NAMES = (
 
 
 def host_facts(cgroups: Cgroups, apparmor_profile: str | None) -> HostFacts:
-    devices_v1 = cgroups.layout.having("devices") is not None
+    devices_v1 = cgroups.layout.hierarchy_for("devices") is not None
     return HostFacts(
-        io_v2=cgroups.layout.having("io") is not None,
+        io_v2=cgroups.layout.hierarchy_for("io") is not None,
         devices_v2=() if devices_v1 else DEVICES,
         apparmor_profile=apparmor_profile,
         open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
@@ -27,8 +27,8 @@ def host_facts(cgroups: Cgroups, apparmor_profile: str | None) -> HostFacts:
     )
 
 
-def lxcfs_files(place: Path = LXCFS) -> tuple[Path, ...]:
+def lxcfs_files(mount_point: Path = LXCFS) -> tuple[Path, ...]:
     """What a running lxcfs offers; its folders for control groups are not for containers with mapped roots."""
-    if not os.path.ismount(place):
+    if not os.path.ismount(mount_point):
         return ()
-    return tuple(path for path in (place / name for name in LXCFS_NAMES) if path.exists())
+    return tuple(path for path in (mount_point / name for name in LXCFS_NAMES) if path.exists())

@@ -11,75 +11,75 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import text_of
+from node.base.host.durable_file import read_text_or_empty
 from node.base.host.mounts import host_files
-from node.base.host.public_programs import PROGRAMS_FOLDER
+from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.runtime import launcher, steps
 from node.containers.runtime.lxc.network import etc_files
 from node.containers.runtime.spec import ContainerSpec
 
 
-def make_frame(delta: Path, owner: int) -> tuple[str, ...]:
+def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
     """Make an empty root file system; return the host's folders to mount in it."""
-    folders, links = host_files.top_folders()
+    directories, links = host_files.top_level_entries()
     for path, target in links.items():
         os.symlink(target, delta / path[1:])
         os.chown(delta / path[1:], owner, owner, follow_symlinks=False)
     for name, mode in (("tmp", 0o1777), ("run", 0o755)):
-        _folder(delta / name, mode, owner)
-    return tuple(folders)
+        _make_directory(delta / name, mode, owner)
+    return tuple(directories)
 
 
 def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> None:
     """Write the script and the launcher's files into an existing folder."""
-    folder, owner = delta / launcher.FOLDER[1:], spec.user_base
+    directory, owner = delta / launcher.JOB_DIRECTORY[1:], spec.user_base
     if spec.script:
-        _write(folder / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
-        os.symlink(Path(launcher.SCRIPT).name, folder / launcher.SCRIPT_TOO)
+        _write(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
+        os.symlink(Path(launcher.SCRIPT).name, directory / launcher.SCRIPT_ALIAS)
     if spec.session is None or program is None:
         return
-    _write(folder / Path(launcher.ORDERS).name, launcher.orders(spec, spec.session), 0o400, owner)
-    _write(folder / steps.STEPS, b"", 0o600, owner)
-    os.chown(folder / steps.STEPS, spec.session.uid, spec.session.gid)
-    target = folder / Path(launcher.PROGRAM).name
+    _write(directory / Path(launcher.SESSION_FILE).name, launcher.encode_session(spec, spec.session), 0o400, owner)
+    _write(directory / steps.STEPS, b"", 0o600, owner)
+    os.chown(directory / steps.STEPS, spec.session.uid, spec.session.gid)
+    target = directory / Path(launcher.PROGRAM).name
     try:
         os.link(program, target)
     except OSError:  # its layer has its own file system
         shutil.copy(program, target)
 
 
-def etc_mounts(folder: Path, delta: Path, spec: ContainerSpec) -> list[tuple[Path, str]]:
+def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[Path, str]]:
     """Write the files in /etc that are this container's own; return what is to be mounted over the host's.
 
     Where the host's is a link into /run, which is the container's own, the file goes there.
     """
-    folder.mkdir(mode=0o755)
-    folder.chmod(0o755)
+    directory.mkdir(mode=0o755)
+    directory.chmod(0o755)
     mounts = []
-    own = {} if spec.host_network else etc_files(spec)
-    own |= _profile() if spec.host_folders is not None and spec.host_folders.agent else {}
-    if "hosts" in own:
-        own["hosts"] += _other_hosts(spec)
-    for name, text in {**_behind_links(), **own}.items():
+    overrides = {} if spec.host_network else etc_files(spec)
+    overrides |= _profile() if spec.host_folders is not None and spec.host_folders.agent else {}
+    if "hosts" in overrides:
+        overrides["hosts"] += _other_hosts(spec)
+    for name, text in {**_files_linked_into_run(), **overrides}.items():
         target = f"/etc/{name}"
         with suppress(OSError):
             target = os.path.normpath(os.path.join("/etc", os.readlink(target)))
         if target.startswith("/run/"):
-            _make_way(delta, target, spec.user_base)
+            _make_parents(delta, target, spec.user_base)
             _write(delta / target[1:], text.encode(), 0o644, spec.user_base)
         else:
-            _write(folder / name, text.encode(errors="surrogateescape"), 0o644, 0)
-            mounts.append((folder / name, target))
+            _write(directory / name, text.encode(errors="surrogateescape"), 0o644, 0)
+            mounts.append((directory / name, target))
     return mounts
 
 
 def _profile() -> dict[str, str]:
     """Return the host's profile with the job's own commands added to PATH, which login shells set anew."""
-    text = text_of(Path("/etc/profile"), "surrogateescape")
-    return {"profile": f"{text}\nPATH={launcher.AGENT_FOLDER}/{PROGRAMS_FOLDER}:$PATH\n"} if text else {}
+    text = read_text_or_empty(Path("/etc/profile"), "surrogateescape")
+    return {"profile": f"{text}\nPATH={launcher.AGENT_DIRECTORY}/{PROGRAMS_DIRECTORY}:$PATH\n"} if text else {}
 
 
-def _behind_links() -> dict[str, str]:
+def _files_linked_into_run() -> dict[str, str]:
     """Return the content of the host's resolv.conf if that is a link into /run, which containers don't see."""
     path = Path("/etc/resolv.conf")
     try:
@@ -94,18 +94,18 @@ def _other_hosts(spec: ContainerSpec) -> str:
     Nodes of the job's own gang are left out, because their names mean the gang's members there
     (node/containers/network/dns/names.py).
     """
-    lines = text_of(Path("/etc/hosts")).splitlines()
-    own = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}
-    return "".join(f"{line}\n" for line in lines if line[:1].isdigit() and not own & set(line.split()))
+    lines = read_text_or_empty(Path("/etc/hosts")).splitlines()
+    excluded = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}
+    return "".join(f"{line}\n" for line in lines if line[:1].isdigit() and not excluded & set(line.split()))
 
 
-def _make_way(delta: Path, target: str, owner: int) -> None:
-    for above in reversed(Path(target[1:]).parents):
-        if not (delta / above).exists():
-            _folder(delta / above, 0o755, owner)
+def _make_parents(delta: Path, target: str, owner: int) -> None:
+    for parent in reversed(Path(target[1:]).parents):
+        if not (delta / parent).exists():
+            _make_directory(delta / parent, 0o755, owner)
 
 
-def _folder(path: Path, mode: int, owner: int) -> None:
+def _make_directory(path: Path, mode: int, owner: int) -> None:
     path.mkdir(exist_ok=True)
     path.chmod(mode)  # whatever the agent's umask is
     os.chown(path, owner, owner)

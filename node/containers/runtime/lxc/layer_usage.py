@@ -11,8 +11,8 @@ from pathlib import Path
 
 USED_MAX = 1 / 8
 """Of a layer's own file system: the next task has nearly all of its space."""
-LEFT_BYTES_MAX = 256 << 20
-LEFT_FILES_MAX = 10_000
+LEFTOVER_BYTES_MAX = 256 << 20
+LEFTOVER_FILES_MAX = 10_000
 """On the host's file system, where leftovers would add up for as long as an array runs."""
 
 
@@ -26,11 +26,11 @@ def is_littered(layer: Path) -> bool:
     """Whether a layer on the host's file system has too many files or bytes. Blocks while it counts them."""
     files = size_bytes = 0
     # Uses descriptors, because a process inside may replace a folder by a link.
-    for _, folders, names, opened in os.fwalk(layer):
-        files += len(folders) + len(names)
+    for _, directories, names, directory_fd in os.fwalk(layer):
+        files += len(directories) + len(names)
         for name in names:
             with suppress(FileNotFoundError):
-                size_bytes += os.stat(name, dir_fd=opened, follow_symlinks=False).st_blocks * 512
-            if files > LEFT_FILES_MAX or size_bytes > LEFT_BYTES_MAX:
+                size_bytes += os.stat(name, dir_fd=directory_fd, follow_symlinks=False).st_blocks * 512
+            if files > LEFTOVER_FILES_MAX or size_bytes > LEFTOVER_BYTES_MAX:
                 return True
-    return files > LEFT_FILES_MAX
+    return files > LEFTOVER_FILES_MAX

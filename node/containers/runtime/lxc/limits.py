@@ -12,7 +12,7 @@ from dataclasses import fields
 from functools import lru_cache
 from pathlib import Path
 
-from node.base.host.cgroups import Limits, MoreLimits
+from node.base.host.cgroups import ExtraLimits, Limits
 from node.base.host.devices.cdi import Device
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.paths import OPEN_FILES_HARD, OPEN_FILES_SOFT, HostFacts, Line
@@ -25,29 +25,31 @@ def group_limits(spec: ContainerSpec) -> Limits:
 
 
 @lru_cache(maxsize=64)
-def _limits(more: MoreLimits, memory_bytes: int, cpu_milli: int, cpu_limit_milli: int | None, pids_max: int) -> Limits:
+def _limits(
+    extra: ExtraLimits, memory_bytes: int, cpu_milli: int, cpu_limit_milli: int | None, pids_max: int
+) -> Limits:
     """Many containers have the same."""
     return Limits(
         memory_bytes=memory_bytes,
         cpu_milli=cpu_milli,
         cpu_limit_milli=cpu_limit_milli,
         pids_max=pids_max,
-        **{each.name: getattr(more, each.name) for each in fields(more)},
+        **{each.name: getattr(extra, each.name) for each in fields(extra)},
     )
 
 
 def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
     """Return the rlimits asked for, with defaults for the others: no core dumps, and a bound on open files."""
     hard = min(OPEN_FILES_HARD, open_files_max)
-    usual = (Rlimit(name="core", soft=0), Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
-    asked = {each.name for each in spec.limits.rlimits}
-    return (*(each for each in usual if each.name not in asked), *spec.limits.rlimits)
+    defaults = (Rlimit(name="core", soft=0), Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
+    requested = {each.name for each in spec.limits.rlimits}
+    return (*(each for each in defaults if each.name not in requested), *spec.limits.rlimits)
 
 
 def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
     """`nodes`: the directory of `make_nodes`."""
     for each in rlimits(spec, host.open_files_max):
-        yield f"lxc.prlimit.{each.name}", f"{_word(each.soft)}:{_word(each.ceiling)}"
+        yield f"lxc.prlimit.{each.name}", f"{_format_rlimit(each.soft)}:{_format_rlimit(each.ceiling)}"
     for device in spec.limits.devices:
         yield "lxc.mount.entry", f"{nodes / _name(device)} {_target(device)} none bind,create=file 0 0"
     if host.devices_v2:
@@ -82,5 +84,5 @@ def _target(device: Device) -> str:
     return f"dev/{path.relative_to('/dev') if path.is_relative_to('/dev') else path.name}"
 
 
-def _word(value: int) -> str:
+def _format_rlimit(value: int) -> str:
     return "unlimited" if value == UNLIMITED else str(value)

@@ -38,7 +38,7 @@ none protects /proc/keys, which lists what others keep in the kernel. The folder
 energy counters, from which secrets of neighbours have been measured."""
 
 
-LOOK_S = 1.0
+CACHE_TTL_S = 1.0
 
 
 class MaskError(HostError):
@@ -52,30 +52,30 @@ class MaskedPaths:
     """
 
     def __init__(self) -> None:
-        self._looked_s = -inf
+        self._refreshed_s = -inf
         self._masked: dict[tuple[str, ...], tuple[tuple[str, ...], tuple[str, ...]]] = {}
 
-    def files_and_folders(self, more: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        if time.monotonic() - self._looked_s > LOOK_S:
-            self._looked_s, self._masked = time.monotonic(), {}
-        masked = self._masked.get(more)
+    def files_and_directories(self, extra: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        if time.monotonic() - self._refreshed_s > CACHE_TTL_S:
+            self._refreshed_s, self._masked = time.monotonic(), {}
+        masked = self._masked.get(extra)
         if masked is None:
-            masked = self._masked[more] = files_and_folders(more)
+            masked = self._masked[extra] = files_and_directories(extra)
         return masked
 
 
-def files_and_folders(more: Iterable[str], root: Path = Path("/")) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def files_and_directories(extra: Iterable[str], root: Path = Path("/")) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return what to mask, files and folders: LXC tells a job's output what is not there. Raises MaskError."""
     top = str(root).rstrip("/")
     files: list[str] = []
-    folders: list[str] = []
-    for path in sorted({*MASKED, *more}):
+    directories: list[str] = []
+    for path in sorted({*MASKED, *extra}):
         try:
             mode = os.lstat(f"{top}{path}").st_mode
         except FileNotFoundError:
             continue
         if stat.S_ISLNK(mode):
             raise MaskError(f"cannot mask {path} because it is a symlink (mask its target instead)")
-        if not any(path.startswith(f"{folder}/") for folder in folders):
-            (folders if stat.S_ISDIR(mode) else files).append(path)
-    return tuple(files), tuple(folders)
+        if not any(path.startswith(f"{directory}/") for directory in directories):
+            (directories if stat.S_ISDIR(mode) else files).append(path)
+    return tuple(files), tuple(directories)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.containers.images.stack import merged, real_path
+from node.containers.images.stack import merged_directories, real_path
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import files, systemd
@@ -19,7 +19,7 @@ from node.containers.runtime.spec import ContainerSpec
 SHM_BYTES = 64 << 20
 """For containers without a memory limit."""
 SHARED_MEMORY, TEMPORARY = "/dev/shm", "/tmp"  # noqa: S108
-KERNELS_OWN = ("/dev", "/proc", "/sys")
+KERNEL_MOUNTS = ("/dev", "/proc", "/sys")
 
 
 class MountPlan(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class MountPlan(msgspec.Struct, frozen=True):
     """The targets of `spec.host_files`, then of `spec.files.configs`."""
     volume_files: tuple[str, ...] = ()
     """The targets of `spec.files.volume_files`."""
-    roots_alone: frozenset[str] = frozenset()
+    root_only: frozenset[str] = frozenset()
     """Those of `over_image` in which not everybody may write."""
     tmp_in_root: bool = False
     """Whether /tmp is a directory of the root file system, with nothing mounted on it."""
@@ -53,7 +53,7 @@ def plan(spec: ContainerSpec) -> MountPlan:
     """Plan the mounts. Raises StartError if links in the image lead in a circle."""
     roots = (spec.rootfs, *spec.bases) if spec.rootfs is not None else ()
 
-    def real(path: str) -> str:
+    def resolve(path: str) -> str:
         if path.startswith("/dev/"):  # not the image's
             return path
         resolved = real_path(roots, path)
@@ -61,32 +61,34 @@ def plan(spec: ContainerSpec) -> MountPlan:
             raise StartError(spec.name, f"the image has a symlink loop at {path}")
         return f"/{resolved}"
 
-    staged = tuple(map(real, files.staged_targets(spec)))
-    memory = {real(target): size for target, size in systemd.in_memory(spec).items() if real(target) not in staged}
-    memory |= {real(each.target): each.size_bytes for each in spec.files.tmpfs}
-    closed = {real(target) for target in systemd.ROOTS_ALONE if spec.systemd}
+    staged = tuple(map(resolve, files.staged_targets(spec)))
+    memory = {
+        resolve(target): size for target, size in systemd.in_memory(spec).items() if resolve(target) not in staged
+    }
+    memory |= {resolve(each.target): each.size_bytes for each in spec.files.tmpfs}
+    root_only = {resolve(target) for target in systemd.ROOT_ONLY_TMPFS if spec.systemd}
     if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
         memory[TEMPORARY] = tmp_bytes(spec)
     memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // 2 or SHM_BYTES
-    workdir, taken = real(spec.workdir), (*KERNELS_OWN, *staged, *memory)
-    is_there = spec.session is not None or spec.host_folders is not None
-    own_workdir = [] if is_there or any(_is_in(workdir, target) for target in taken) else [workdir]
-    job_files = [launcher.FOLDER] if spec.session or spec.script else []
-    shown = tuple(real(each.target) for each in (*spec.host_files, *spec.files.configs))
-    single = tuple(real(each.target) for each in spec.files.volume_files)
+    workdir, taken = resolve(spec.workdir), (*KERNEL_MOUNTS, *staged, *memory)
+    workdir_exists = spec.session is not None or spec.host_folders is not None
+    new_workdir = [] if workdir_exists or any(_is_in(workdir, target) for target in taken) else [workdir]
+    job_files = [launcher.JOB_DIRECTORY] if spec.session or spec.script else []
+    file_targets = tuple(resolve(each.target) for each in (*spec.host_files, *spec.files.configs))
+    volume_file_targets = tuple(resolve(each.target) for each in spec.files.volume_files)
     nested = {target for target in memory if any(_is_below(target, each) for each in (*staged, *memory))}
-    inner = (workdir, *staged, *memory, *shown, *single)
-    holding = {target for target in memory if any(_is_below(each, target) for each in inner)}
-    over = nested | holding | closed | {target for target in memory if _has_files(roots, target)}
+    inner = (workdir, *staged, *memory, *file_targets, *volume_file_targets)
+    containing = {target for target in memory if any(_is_below(each, target) for each in inner)}
+    overlaid = nested | containing | root_only | {target for target in memory if _has_files(roots, target)}
     return MountPlan(
-        points=(TEMPORARY, *job_files, *(each for each in taken if not each.startswith("/dev/")), *own_workdir),
+        points=(TEMPORARY, *job_files, *(each for each in taken if not each.startswith("/dev/")), *new_workdir),
         staged=staged,
-        in_memory=tuple((target, size_bytes) for target, size_bytes in memory.items() if target not in over),
-        over_image=tuple((target, size_bytes) for target, size_bytes in memory.items() if target in over),
+        in_memory=tuple((target, size_bytes) for target, size_bytes in memory.items() if target not in overlaid),
+        over_image=tuple((target, size_bytes) for target, size_bytes in memory.items() if target in overlaid),
         workdir=workdir,
-        files=shown,
-        volume_files=single,
-        roots_alone=frozenset(closed),
+        files=file_targets,
+        volume_files=volume_file_targets,
+        root_only=frozenset(root_only),
         tmp_in_root=TEMPORARY not in taken,
     )
 
@@ -110,4 +112,4 @@ def _is_below(path: str, target: str) -> bool:
 
 
 def _has_files(roots: tuple[Path, ...], path: str) -> bool:
-    return any(True for folder in merged(roots, path) for _ in folder.iterdir())
+    return any(True for directory in merged_directories(roots, path) for _ in directory.iterdir())

@@ -9,12 +9,12 @@ from contextlib import suppress
 from ipaddress import IPv4Interface
 from pathlib import Path
 
-from node.base.host.durable_file import held
+from node.base.host.durable_file import closing_fd
 from node.containers.network.interface import NetworkSpec, host_end
 from node.containers.runtime.lxc.paths import Line
 from node.containers.runtime.spec import ContainerSpec
 
-FOLDER_MODE, FILE_MODE = 0o755, 0o644
+DIRECTORY_MODE, FILE_MODE = 0o755, 0o644
 MTAB = "mtab"
 """The link to /proc/mounts that Docker and Podman add to /etc if the image lacks it."""
 STUB_OPTIONS = "options timeout:3 attempts:4"
@@ -22,15 +22,20 @@ STUB_OPTIONS = "options timeout:3 attempts:4"
 
 
 def lines(
-    network: NetworkSpec | None, cgroup: str, up: Path | None = None, of: int | None = None, *, host: bool = False
+    network: NetworkSpec | None,
+    cgroup: str,
+    up: Path | None = None,
+    shared_pid: int | None = None,
+    *,
+    host: bool = False,
 ) -> Iterator[Line]:
     """Return the keys. `up`: a script to run when the host's end of eth0 exists, before the container starts.
 
     `of`: a process whose network it shares, and the user namespace that owns it; `host`: it uses the host's network.
     """
-    if of is not None:
-        yield "lxc.namespace.share.user", of
-        yield "lxc.namespace.share.net", of
+    if shared_pid is not None:
+        yield "lxc.namespace.share.user", shared_pid
+        yield "lxc.namespace.share.net", shared_pid
         return
     if host:
         yield "lxc.net.0.type", "none"  # no network of its own
@@ -71,8 +76,8 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
     gateway = (network and network.gateway) or "127.0.0.1"
     hosts += "".join(f"{address or gateway} {name}\n" for name, address in spec.hosts)
-    known = f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{hosts}"
-    files = {"hosts": known, "hostname": f"{hostname}\n"}
+    hosts_file = f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{hosts}"
+    files = {"hosts": hosts_file, "hostname": f"{hostname}\n"}
     if network is not None and network.nameserver:
         search = f"search {network.search}\n" if network.search else ""
         files["resolv.conf"] = f"{search}nameserver {network.nameserver}\n{STUB_OPTIONS}\n"
@@ -90,11 +95,11 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
         if delta.parent.stat().st_uid != spec.user_base:
             # The kernel empties it as the container's owner; of a layer where it may not, it makes a read-only one.
             shutil.rmtree(delta.with_name("work"))
-    for folder in (f"{delta.parent}", f"{delta}", f"{delta}/etc"):
+    for directory in (f"{delta.parent}", f"{delta}", f"{delta}/etc"):
         with suppress(FileExistsError):
-            os.mkdir(folder)
-        os.chmod(folder, FOLDER_MODE)
-        os.chown(folder, *owner)
+            os.mkdir(directory)
+        os.chmod(directory, DIRECTORY_MODE)
+        os.chown(directory, *owner)
     links = set() if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images) else {MTAB}
     for name in set(os.listdir(f"{delta}/etc")) - files.keys() - links:
         os.unlink(f"{delta}/etc/{name}")
@@ -103,7 +108,9 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
             os.symlink("/proc/mounts", f"{delta}/etc/{name}")
         os.lchown(f"{delta}/etc/{name}", *owner)
     for name, text in files.items():
-        with held(os.open(f"{delta}/etc/{name}", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC)) as file:
+        with closing_fd(
+            os.open(f"{delta}/etc/{name}", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC)
+        ) as file:
             content = text.encode()
             os.write(file, content)
             os.ftruncate(file, len(content))

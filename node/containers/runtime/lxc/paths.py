@@ -7,7 +7,7 @@ from pathlib import Path
 
 Line = tuple[str, object]
 LXC_LOCKS = Path("/run/lxc/lock")
-OWN_GROUP = "lxc"
+CONTAINER_GROUP = "lxc"
 """LXC's name for the control group of a container, below its payload."""
 PROGRAM = "/dev/.fofoca-user"
 """The path of `LxcPaths.program` inside a container."""

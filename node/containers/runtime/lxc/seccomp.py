@@ -51,7 +51,7 @@ MOUNTS = (
     "umount2",
 )
 
-DOORS = (
+ATTACK_SURFACE = (
     "add_key",
     "bpf",
     "fanotify_init",
@@ -78,7 +78,7 @@ DOORS = (
     "vmsplice",
 )
 
-UNKNOWN = ("clone3", "name_to_handle_at")
+ENOSYS_CALLS = ("clone3", "name_to_handle_at")
 """Denied as if the kernel lacked them: at EPERM C libraries give up on the first, and systemd warns for every unit."""
 
 NAMESPACES = 0x7E020080
@@ -97,25 +97,25 @@ process could pass by its filter (seccomp(2), under Notes)."""
 TRACING_SINCE = (4, 8)
 
 
-OF_USERS = frozenset({
+HOST_USER_CALLS = frozenset({
     "get_mempolicy", "mbind", "migrate_pages", "move_pages", "set_mempolicy", *TRACING,
 })  # fmt: skip
 """Calls that users of the host may make: MPI places memory near its cores and copies between processes, and people
 debug. They reach only processes of the same user, never the container's root."""
 
 
-def open_calls(release: str) -> frozenset[str]:
+def allowed_tracing_calls(release: str) -> frozenset[str]:
     version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
     return TRACING if version >= TRACING_SINCE else frozenset()
 
 
-def profile(left: frozenset[str] = frozenset()) -> str:
+def profile(allowed: frozenset[str] = frozenset()) -> str:
     """Return the text of a profile file; `left`: calls that it does not forbid."""
     lines = ["2", "denylist", "reject_force_umount", "[all]"]
-    lines += [f"{call} errno 1" for call in sorted({*HOST, *MOUNTS, *DOORS} - left)]
+    lines += [f"{call} errno 1" for call in sorted({*HOST, *MOUNTS, *ATTACK_SURFACE} - allowed)]
     lines += [f"clone errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for bit in _bits(NAMESPACES)]
     lines += [f"socket errno {NO_SUCH_FAMILY} [0,{family},SCMP_CMP_EQ]" for family in SOCKETS.values()]
-    lines += [f"{call} errno 38" for call in UNKNOWN]
+    lines += [f"{call} errno 38" for call in ENOSYS_CALLS]
     return "\n".join(lines) + "\n"
 
 

@@ -8,22 +8,22 @@ from pathlib import Path
 from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 
-TO_BECOME_A_USER = ("setgid", "setuid")
+LAUNCHER_CAPABILITIES = ("setgid", "setuid")
 """Capabilities that the launcher needs; after it has become a user of the host it has none."""
 
 
-def lines(spec: ContainerSpec, places: LxcPaths, host: HostFacts) -> Iterator[Line]:
-    yield "lxc.seccomp.profile", spec.privileges.seccomp or places.seccomp
+def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
+    yield "lxc.seccomp.profile", spec.privileges.seccomp or paths.seccomp
     yield "lxc.seccomp.allow_nesting", 1  # LXC silently skips its filter if there is one already
-    kept = spec.privileges.capabilities if spec.session is None else TO_BECOME_A_USER
-    yield "lxc.cap.keep", " ".join(kept) or "none"
+    capabilities = spec.privileges.capabilities if spec.session is None else LAUNCHER_CAPABILITIES
+    yield "lxc.cap.keep", " ".join(capabilities) or "none"
     yield "lxc.no_new_privs", 1
     yield "lxc.monitor.signal.pdeath", "SIGKILL"
     if spec.privileges.selinux_context is not None:
         yield "lxc.selinux.context", spec.privileges.selinux_context
-    for path in places.masked_files:
+    for path in paths.masked_files:
         yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind,optional 0 0"
-    for path in places.masked_folders:
+    for path in paths.masked_folders:
         yield "lxc.mount.entry", f"tmpfs {path[1:]} tmpfs ro,nosuid,nodev,noexec,size=4k,mode=555,optional 0 0"
     for file in host.lxcfs:
         yield "lxc.mount.entry", f"{file} {_below_proc_or_sys(file)} none bind,optional 0 0"

@@ -28,7 +28,7 @@ from node.containers.runtime.spec import ContainerSpec
 TIMEOUT_S = 10.0
 RETRY_S = 0.05
 READY = b"here\n"
-KEEP = ("sh", "-c", "echo here; exec cat >/dev/null")
+HOLDER_COMMAND = ("sh", "-c", "echo here; exec cat >/dev/null")
 
 
 class SharedNetworks:
@@ -42,10 +42,10 @@ class SharedNetworks:
         self._cgroup_root = cgroup_root
         self._first_process = first_process
         self._members: dict[str, set[str]] = {}
-        self._keepers: dict[str, subprocess.Popen[bytes]] = {}
+        self._holders: dict[str, subprocess.Popen[bytes]] = {}
         self._lock = threading.Lock()
 
-    def know(self, spec: ContainerSpec) -> None:
+    def register(self, spec: ContainerSpec) -> None:
         """Count a container that a former agent started."""
         if spec.network is not None and spec.network.group:
             with self._lock:
@@ -59,12 +59,16 @@ class SharedNetworks:
         with self._lock:
             members = self._members.setdefault(group, set())
             members.add(spec.name)
-            keeper = self._keepers.get(group)
-            if keeper is None or keeper.poll() is not None:
-                living = next(filter(None, map(self._first_process, members)), None)
-                keeper = _keeper_beside(living) if living is not None else self._made(spec, spec.network)
-                self._keepers[group] = keeper
-            return keeper.pid
+            holder = self._holders.get(group)
+            if holder is None or holder.poll() is not None:
+                running_pid = next(filter(None, map(self._first_process, members)), None)
+                holder = (
+                    _start_holder(running_pid)
+                    if running_pid is not None
+                    else self._create_namespaces(spec, spec.network)
+                )
+                self._holders[group] = holder
+            return holder.pid
 
     def leave(self, name: str) -> None:
         """A container is gone. When it was the last of its group, the network is removed. Idempotent."""
@@ -72,66 +76,66 @@ class SharedNetworks:
             for group in [group for group, members in self._members.items() if name in members]:
                 self._members[group].discard(name)
                 if not self._members[group]:
-                    self._end(group)
+                    self._remove_network(group)
 
-    def _end(self, group: str) -> None:
+    def _remove_network(self, group: str) -> None:
         del self._members[group]
-        if group in self._keepers:
-            _close(self._keepers.pop(group))
+        if group in self._holders:
+            _close(self._holders.pop(group))
         for name in host_ends(f"{self._cgroup_root}/{group}"):
             remove_interface(name)
 
-    def _made(self, spec: ContainerSpec, network: NetworkSpec) -> subprocess.Popen[bytes]:
+    def _create_namespaces(self, spec: ContainerSpec, network: NetworkSpec) -> subprocess.Popen[bytes]:
         """Make the namespaces, and return the process that keeps them. It has the ids of root inside."""
-        maker = _inside("unshare", "--user", "--net")
+        creator = _spawn_in_namespaces("unshare", "--user", "--net")
         try:
-            write_maps(maker.pid, spec.ids)
-            keeper = _keeper_beside(maker.pid)
+            write_maps(creator.pid, spec.ids)
+            holder = _start_holder(creator.pid)
         except OSError as error:
             raise NetworkError(f"cannot create a user namespace for a shared network: {error}") from error
         finally:
-            _close(maker)
+            _close(creator)
         try:
             for index, interface in enumerate((network, *network.more)):
                 name = host_end(f"{self._cgroup_root}/{network.group}", index)
-                _connect(keeper.pid, name, f"eth{index}", interface)
+                _connect(holder.pid, name, f"eth{index}", interface)
         except BaseException:
-            _close(keeper)
+            _close(holder)
             raise
-        return keeper
+        return holder
 
 
-def _connect(pid: int, name: str, inside: str, interface: NetworkSpec) -> None:
+def _connect(pid: int, name: str, inner_name: str, interface: NetworkSpec) -> None:
     """Make one pair of interfaces as LXC would, loopback with the first. The host's end has a hardware address above
     all others', or the bridge would take it for its own."""
     remove_interface(name)
     mtu = ("mtu", str(interface.mtu)) if interface.mtu else ()
     address = "fe" + mac_address(name)[2:]
-    made = ("link", "add", name, "address", address, *mtu, "type", "veth", "peer", "name", inside, *mtu)
-    _ip_when_free(*made, "netns", str(pid))
+    add_link = ("link", "add", name, "address", address, *mtu, "type", "veth", "peer", "name", inner_name, *mtu)
+    _run_ip_with_retry(*add_link, "netns", str(pid))
     run_ip("link", "set", name, "master", interface.bridge, "up")
     if interface.rate_in:
         script = rates.script(shutil.which("tc") or "tc", name, interface.rate_in)
         run("sh", "-c", script)
-    lines = "".join(f"{line}\n" for line in _lines(inside, interface))
+    lines = "".join(f"{line}\n" for line in _ip_commands(inner_name, interface))
     run("nsenter", "--target", str(pid), "--net", "--", "ip", "-batch", "-", text=lines)
 
 
-def _lines(inside: str, interface: NetworkSpec) -> Iterable[str]:
+def _ip_commands(inner_name: str, interface: NetworkSpec) -> Iterable[str]:
     yield "link set lo up"
     if interface.mac:
-        yield f"link set {inside} address {interface.mac}"
-    yield f"link set {inside} up"
-    yield f"address add {interface.address} broadcast + dev {inside}"
+        yield f"link set {inner_name} address {interface.mac}"
+    yield f"link set {inner_name} up"
+    yield f"address add {interface.address} broadcast + dev {inner_name}"
     if interface.address6:
-        yield f"address add {interface.address6} dev {inside} nodad"
+        yield f"address add {interface.address6} dev {inner_name} nodad"
     if interface.gateway:
-        yield f"route add default via {interface.gateway} dev {inside}"
+        yield f"route add default via {interface.gateway} dev {inner_name}"
     if interface.gateway6:
-        yield f"route add ::/0 via {interface.gateway6} dev {inside}"
+        yield f"route add ::/0 via {interface.gateway6} dev {inner_name}"
 
 
-def _ip_when_free(*arguments: str) -> None:
+def _run_ip_with_retry(*arguments: str) -> None:
     """Repeat `ip` until it works: the kernel removes the interfaces of an ended namespace with some delay."""
     deadline = time.monotonic() + TIMEOUT_S / 4
     while True:
@@ -144,30 +148,30 @@ def _ip_when_free(*arguments: str) -> None:
             time.sleep(RETRY_S)
 
 
-def _keeper_beside(pid: int) -> subprocess.Popen[bytes]:
-    return _inside("nsenter", "--target", str(pid), "--user", "--net")
+def _start_holder(pid: int) -> subprocess.Popen[bytes]:
+    return _spawn_in_namespaces("nsenter", "--target", str(pid), "--user", "--net")
 
 
-def _inside(*entering: str) -> subprocess.Popen[bytes]:
+def _spawn_in_namespaces(*prefix: str) -> subprocess.Popen[bytes]:
     """Start a process that is in other namespaces, and stays there until its input ends, or we do."""
-    command, both = [*entering, "--", *KEEP], subprocess.PIPE
+    command, pipe = [*prefix, "--", *HOLDER_COMMAND], subprocess.PIPE
     try:
         process = subprocess.Popen(
             command,
-            stdin=both,
-            stdout=both,
+            stdin=pipe,
+            stdout=pipe,
             stderr=subprocess.STDOUT,
             cwd="/",  # a shell complains if it is gone, such as where somebody started the agent
             start_new_session=True,
         )
     except OSError as error:
-        raise NetworkError(f"{entering[0]}: {error}") from error
+        raise NetworkError(f"{prefix[0]}: {error}") from error
     assert process.stdout is not None
     with process.stdout:
-        said = process.stdout.readline()
-    if said != READY:
+        output = process.stdout.readline()
+    if output != READY:
         _close(process)
-        raise NetworkError(f"{' '.join(entering)}: {said.decode(errors='replace').strip() or 'exited'}")
+        raise NetworkError(f"{' '.join(prefix)}: {output.decode(errors='replace').strip() or 'exited'}")
     return process
 
 

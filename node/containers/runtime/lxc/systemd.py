@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 
-ROOTS_ALONE = ("/run", "/var/log/journal")
+ROOT_ONLY_TMPFS = ("/run", "/var/log/journal")
 """File systems in memory in which only root may write."""
-IN_MEMORY = (*ROOTS_ALONE, "/run/lock")
+IN_MEMORY = (*ROOT_ONLY_TMPFS, "/run/lock")
 MEMORY_BYTES_MIN = 64 << 20
 """systemd reloads no units with less than 16 MiB free in /run."""
 DEPTH_MAX = 7
@@ -29,11 +29,11 @@ def in_memory(spec: ContainerSpec) -> dict[str, int]:
     return dict.fromkeys(IN_MEMORY if spec.systemd else (), max(spec.memory_bytes // 2, MEMORY_BYTES_MIN))
 
 
-def lines(spec: ContainerSpec, places: LxcPaths, host: HostFacts) -> Iterator[Line]:
+def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
     """Hand the group over when it is there and nothing runs yet."""
     if not spec.systemd:
         return
-    ((group, _),) = places.own_groups
+    ((group, _),) = paths.own_groups
     steps = [
         f"cd '{group}'",
         f"echo {DEPTH_MAX} >cgroup.max.depth",

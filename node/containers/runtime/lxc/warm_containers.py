@@ -25,7 +25,7 @@ from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import mounts
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
-from node.containers.runtime.protocol import Recovered
+from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
 
 if TYPE_CHECKING:
@@ -36,21 +36,21 @@ log = logs.get("runtime")
 PREFIX = "kept."
 SOCKET = "kept"
 """The socket in a kept container's directory that receives commands."""
-KEEPER_TIMEOUT_S = 10.0
+RUNNER_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.002
 SET_UP_S = 0.1
 """An estimate of the set-up time, until the first one has been measured."""
-WORTH = 10
+AMORTIZATION_FACTOR = 10
 """Another container is set up for short tasks when they have run for this many times its set-up time. So an array
 spends at most a tenth of its time on that."""
 IDLE_S = 2.0
-LOOK_S = 1.0
-HOST_SEEN_S = 300.0
+CLEANUP_INTERVAL_S = 1.0
+HOST_MOUNTS_TTL_S = 300.0
 """How long tasks follow where the host's own files are seen, which are as they were mounted at the set-up."""
 
 
 @dataclass(slots=True, eq=False)
-class Line:
+class ReuseGroup:
     """Tasks that may run in the same containers. `common`: what all of them ask for.
 
     `used_s`: how long they ran since another container was begun. `short`: whether it is worth waiting for each other,
@@ -60,13 +60,13 @@ class Line:
     common: object = None
     short: bool = False
     waiting: deque[Waiter] = field(default_factory=deque)
-    making: int = 0
+    setups_in_progress: int = 0
     used_s: float = 0.0
     freed_s: float = -inf
 
 
 @dataclass(slots=True, eq=False)
-class Kept:
+class WarmContainer:
     """A kept container. `used_by`: the task in it now; `since_s`: when that began, or when the last one left.
 
     `last`: no task may follow. `until_s`: nor after this moment.
@@ -74,7 +74,7 @@ class Kept:
 
     name: str
     spec: ContainerSpec
-    line: Line = field(default_factory=Line)
+    group: ReuseGroup = field(default_factory=ReuseGroup)
     keeper: int = 0
     used_by: str = ""
     since_s: float = inf
@@ -87,138 +87,142 @@ class Waiter:
     """A task that waits: it is told when it has a container, and when it should check again."""
 
     name: str
-    kept: Kept | None = None
-    told: trio.Event = field(default_factory=trio.Event)
+    kept: WarmContainer | None = None
+    wakeup: trio.Event = field(default_factory=trio.Event)
 
 
-class KeptContainers:
+class WarmContainers:
     """The kept containers of one runtime, `maker`, which makes them as any other ones."""
 
-    def __init__(self, maker: LxcRuntime) -> None:
-        self._maker = maker
-        self._kept: dict[str, Kept] = {}
-        self._guests: dict[str, Kept] = {}
-        self._lines: list[Line] = []
+    def __init__(self, runtime: LxcRuntime) -> None:
+        self._runtime = runtime
+        self._containers: dict[str, WarmContainer] = {}
+        self._guests: dict[str, WarmContainer] = {}
+        self._groups: list[ReuseGroup] = []
         self._set_up_s = SET_UP_S
-        self._looking = False
+        self._cleanup_running = False
 
     async def enter(self, spec: ContainerSpec, *, short: bool = False) -> bool:
         """Run this task in a kept container, which is made if none becomes free soon; False if it needs one of its own.
 
         `short`: it is a worker, whose tasks are taken for short. Raises ContainerError, OSError.
         """
-        line = self._line(_common(spec))
-        line.short |= short or spec.session is None
-        kept = self._find_free(line) or await self._come_free(spec.name, line) or await self._make(spec, line)
-        if kept is None:
+        group = self._group_for(_reuse_key(spec))
+        group.short |= short or spec.session is None
+        container = (
+            self._find_free(group) or await self._wait_for_free(spec.name, group) or await self._create(spec, group)
+        )
+        if container is None:
             return False
-        kept.used_by, kept.since_s = spec.name, trio.current_time()
-        self._guests[spec.name] = kept
+        container.used_by, container.since_s = spec.name, trio.current_time()
+        self._guests[spec.name] = container
         return True
 
-    def _line(self, common: object) -> Line:
-        for line in self._lines:
-            if line.common == common:
-                return line
-        used = {kept.line for kept in self._kept.values()}
-        self._lines = [each for each in self._lines if each.waiting or each.making or each in used]
-        self._lines.append(line := Line(common))
-        return line
+    def _group_for(self, common: object) -> ReuseGroup:
+        for group in self._groups:
+            if group.common == common:
+                return group
+        used = {container.group for container in self._containers.values()}
+        self._groups = [each for each in self._groups if each.waiting or each.setups_in_progress or each in used]
+        self._groups.append(group := ReuseGroup(common))
+        return group
 
-    def _find_free(self, line: Line) -> Kept | None:
-        free = (each for each in self._kept.values() if each.line is line and not each.used_by)
-        return next(filter(self._can_go_on, free), None)
+    def _find_free(self, group: ReuseGroup) -> WarmContainer | None:
+        free = (each for each in self._containers.values() if each.group is group and not each.used_by)
+        return next(filter(self._is_reusable, free), None)
 
-    def _can_go_on(self, kept: Kept) -> bool:
-        kept.last = kept.last or trio.current_time() > kept.until_s or not self._maker.runs(kept.name)
-        return not kept.last
+    def _is_reusable(self, container: WarmContainer) -> bool:
+        container.last = (
+            container.last or trio.current_time() > container.until_s or not self._runtime.is_reusable(container.name)
+        )
+        return not container.last
 
-    async def _come_free(self, name: str, line: Line) -> Kept | None:
+    async def _wait_for_free(self, name: str, group: ReuseGroup) -> WarmContainer | None:
         """Wait for a container that is in use; None: it is time to set up another one."""
-        waiter, began_s = Waiter(name), trio.current_time()
-        line.waiting.append(waiter)
+        waiter, started_s = Waiter(name), trio.current_time()
+        group.waiting.append(waiter)
         try:
-            while waiter.kept is None and not self._is_short_of(line, trio.current_time() - began_s):
+            while waiter.kept is None and not self._needs_container(group, trio.current_time() - started_s):
                 with trio.move_on_after(self._set_up_s):
-                    await waiter.told.wait()
+                    await waiter.wakeup.wait()
                 if waiter.kept is None:
-                    waiter.told = trio.Event()
+                    waiter.wakeup = trio.Event()
         except BaseException:
             if waiter.kept is not None:
                 self._free(waiter.kept)
             raise
         finally:
             if waiter.kept is None:
-                line.waiting.remove(waiter)
+                group.waiting.remove(waiter)
         return waiter.kept
 
-    def _is_short_of(self, line: Line, waited_s: float) -> bool:
+    def _needs_container(self, group: ReuseGroup, waited_s: float) -> bool:
         """Whether waiting tasks should get another container.
 
         They should if nobody knows that they are short, or none became free within the time of a set-up. Otherwise
         another container is set up only when that pays. No more are set up at once than exist already, because they
         would delay each other.
         """
-        if not line.short:
+        if not group.short:
             return True
-        there = sum(each.line is line and not each.last for each in self._kept.values())
-        if line.making >= max(there, 1):
+        existing = sum(each.group is group and not each.last for each in self._containers.values())
+        if group.setups_in_progress >= max(existing, 1):
             return False
-        none_for_s = min(waited_s, trio.current_time() - line.freed_s)
-        return not there or none_for_s >= self._set_up_s or line.used_s >= WORTH * self._set_up_s
+        starved_s = min(waited_s, trio.current_time() - group.freed_s)
+        return not existing or starved_s >= self._set_up_s or group.used_s >= AMORTIZATION_FACTOR * self._set_up_s
 
-    async def _make(self, spec: ContainerSpec, line: Line) -> Kept | None:
-        line.making, line.used_s = line.making + 1, 0.0
+    async def _create(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer | None:
+        group.setups_in_progress, group.used_s = group.setups_in_progress + 1, 0.0
         try:
-            if not await trio.to_thread.run_sync(may_share, spec):
+            if not await trio.to_thread.run_sync(can_share, spec):
                 return None
-            began_s = trio.current_time()
-            kept = await self._set_up(spec, line)
-            self._set_up_s = trio.current_time() - began_s
-            self._kept[kept.name] = kept
-            if line.freed_s == -inf:
-                line.freed_s = trio.current_time()  # the first task shows how long such tasks take
-            return kept
+            started_s = trio.current_time()
+            container = await self._set_up(spec, group)
+            self._set_up_s = trio.current_time() - started_s
+            self._containers[container.name] = container
+            if group.freed_s == -inf:
+                group.freed_s = trio.current_time()  # the first task shows how long such tasks take
+            return container
         finally:
-            line.making -= 1
-            _have_look(line)
+            group.setups_in_progress -= 1
+            _wake_waiters(group)
 
-    async def _set_up(self, spec: ContainerSpec, line: Line) -> Kept:
-        argv, pids_max = (PROGRAM, "keep", *_left_by(spec)), spec.pids_max and spec.pids_max + 1
+    async def _set_up(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer:
+        argv, pids_max = (PROGRAM, "keep", *_cleanup_arguments(spec)), spec.pids_max and spec.pids_max + 1
         # NOBODYS clears `reuse`, on which the default for /tmp depends.
-        nobodys = {**NOBODYS, "session": _whose(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
-        made = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **nobodys)
-        until_s = inf if spec.host_folders is None else trio.current_time() + HOST_SEEN_S
-        kept = Kept(made.name, made, line, used_by=spec.name, until_s=until_s)
+        neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
+        warm_spec = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
+        until_s = inf if spec.host_folders is None else trio.current_time() + HOST_MOUNTS_TTL_S
+        container = WarmContainer(warm_spec.name, warm_spec, group, used_by=spec.name, until_s=until_s)
         try:
-            await self._maker.reserve(made)
-            await self._maker.prepare(made)
-            await self._maker.start(made)
-            kept.keeper = await self._find_keeper(made.name)
+            await self._runtime.reserve(warm_spec)
+            await self._runtime.prepare(warm_spec)
+            await self._runtime.start(warm_spec)
+            container.keeper = await self._find_runner_pid(warm_spec.name)
         except BaseException:
             with trio.CancelScope(shield=True):
-                await self._maker.remove(made.name)
+                await self._runtime.remove(warm_spec.name)
             raise
-        return kept
+        return container
 
-    async def _find_keeper(self, name: str) -> int:
+    async def _find_runner_pid(self, name: str) -> int:
         """Return the pid of `keep`, which LXC's init starts in a moment. Raises StartError."""
-        with trio.move_on_after(KEEPER_TIMEOUT_S):
+        with trio.move_on_after(RUNNER_TIMEOUT_S):
             while True:
-                keeper = only_child(self._maker.first_process(name))
-                if keeper is not None:
-                    return keeper
+                runner_pid = only_child(self._runtime.first_process(name))
+                if runner_pid is not None:
+                    return runner_pid
                 await trio.sleep(POLL_INTERVAL_S)
         raise StartError(name, "its command runner did not start")
 
-    def ran(self, name: str, ran_s: float, next_look_s: float = 0.0) -> None:
+    def record_run(self, name: str, ran_s: float, next_poll_s: float = 0.0) -> None:
         """A task has ended after so long; of a worker's next ones nothing is known before `next_look_s`.
 
         Only what tasks themselves take could be done side by side: the agent's work for them is one after the other in
         any case.
         """
-        line = self._guests[name].line
-        line.used_s, line.freed_s, line.short = line.used_s + ran_s, trio.current_time() + next_look_s, True
+        group = self._guests[name].group
+        group.used_s, group.freed_s, group.short = group.used_s + ran_s, trio.current_time() + next_poll_s, True
 
     def hand_over(self, worker: str, name: str) -> None:
         """A worker's task lasts, and has the container under its own name."""
@@ -227,56 +231,56 @@ class KeptContainers:
 
     def leave(self, name: str, ran_s: float = 0.0) -> None:
         """It has ended after so long, and nothing of it runs: the next one may come."""
-        kept = self._guests.get(name)
-        if kept is None or kept.used_by != name:
+        container = self._guests.get(name)
+        if container is None or container.used_by != name:
             return
-        self.ran(name, ran_s)
-        self._free(kept)
-        if not self._looking:
-            self._looking = True
-            trio.lowlevel.spawn_system_task(self._end_idle)
+        self.record_run(name, ran_s)
+        self._free(container)
+        if not self._cleanup_running:
+            self._cleanup_running = True
+            trio.lowlevel.spawn_system_task(self._remove_idle)
 
-    def _free(self, kept: Kept) -> None:
-        kept.used_by, kept.since_s = "", trio.current_time()
-        if not kept.line.waiting:
+    def _free(self, container: WarmContainer) -> None:
+        container.used_by, container.since_s = "", trio.current_time()
+        if not container.group.waiting:
             return
-        if not self._can_go_on(kept):
-            _have_look(kept.line)
+        if not self._is_reusable(container):
+            _wake_waiters(container.group)
             return
-        next_ = kept.line.waiting.popleft()
-        kept.used_by, next_.kept = next_.name, kept
-        next_.told.set()
+        next_ = container.group.waiting.popleft()
+        container.used_by, next_.kept = next_.name, container
+        next_.wakeup.set()
 
     def forget(self, name: str) -> None:
         self.leave(name)
         self._guests.pop(name, None)
 
-    def keeper_of(self, name: str) -> int:
+    def runner_pid_of(self, name: str) -> int:
         """Return the process that executes the container's command; 0 if it has a container of its own."""
         return self._guests[name].keeper if name in self._guests else 0
 
-    def used_by(self, name: str) -> str:
+    def occupied_container(self, name: str) -> str:
         """Return the name of the kept container that a task is in now; "" if it is in none."""
-        kept = self._guests.get(name)
-        return kept.name if kept is not None and kept.used_by == name else ""
+        container = self._guests.get(name)
+        return container.name if container is not None and container.used_by == name else ""
 
     def container_of(self, name: str) -> str:
         return self._guests[name].name if name in self._guests else name
 
-    def changed(self, name: str) -> None:
+    def retire(self, name: str) -> None:
         """Let no other task follow in a container that no longer is as it was set up."""
         if name in self._guests:
             self._guests[name].last = True
 
     def forget_image(self, rootfs: Path) -> None:
         """Start no more tasks in containers of an image that is about to be removed."""
-        for kept in list(self._kept.values()):  # it comes from another thread
-            kept.last = kept.last or rootfs in (kept.spec.rootfs, *kept.spec.bases)
+        for container in list(self._containers.values()):  # it comes from another thread
+            container.last = container.last or rootfs in (container.spec.rootfs, *container.spec.bases)
 
     def clear(self) -> None:
-        self._kept.clear()
+        self._containers.clear()
 
-    async def recover(self, recovered: Iterable[Recovered]) -> list[Recovered]:
+    async def recover(self, recovered: Iterable[RecoveredContainer]) -> list[RecoveredContainer]:
         """Return all containers that are not kept, after a restart. Kept ones go on only while a task uses them."""
         others = [each for each in recovered if not each.name.startswith(PREFIX)]
         guests = {each.spec.within: each.name for each in others if each.running and each.spec is not None}
@@ -285,73 +289,75 @@ class KeptContainers:
                 continue
             if each.name in guests and each.spec is not None:
                 guest = guests[each.name]
-                self._kept[each.name] = self._guests[guest] = Kept(
+                self._containers[each.name] = self._guests[guest] = WarmContainer(
                     each.name, each.spec, keeper=1, used_by=guest, last=True
                 )
             else:
-                await self._maker.remove(each.name)
+                await self._runtime.remove(each.name)
         return others
 
-    def _end_littered(self) -> None:
+    def _retire_littered(self) -> None:
         """Of what tasks write over the image nothing goes before the container does. In a thread."""
-        for kept in list(self._kept.values()):
-            kept.last = kept.last or self._maker.is_littered(kept.name)
+        for container in list(self._containers.values()):
+            container.last = container.last or self._runtime.is_littered(container.name)
 
-    async def _end_idle(self) -> None:
-        while self._kept:
-            await trio.sleep(LOOK_S)
-            await trio.to_thread.run_sync(self._end_littered)
-            since_s = trio.current_time() - max(IDLE_S, WORTH * self._set_up_s)
+    async def _remove_idle(self) -> None:
+        while self._containers:
+            await trio.sleep(CLEANUP_INTERVAL_S)
+            await trio.to_thread.run_sync(self._retire_littered)
+            since_s = trio.current_time() - max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
             idle = [
-                name for name, each in self._kept.items() if not each.used_by and (each.last or each.since_s < since_s)
+                name
+                for name, each in self._containers.items()
+                if not each.used_by and (each.last or each.since_s < since_s)
             ]
             for name in idle:
-                del self._kept[name]  # before the first wait, so that no task enters one that goes
+                del self._containers[name]  # before the first wait, so that no task enters one that goes
             for name in idle:
                 try:
-                    await self._maker.remove(name)
+                    await self._runtime.remove(name)
                 except Exception as error:  # its directory stays, and the next start of the agent clears it away
                     log.exception("cannot remove a warm container", container=name, why=str(error))
-        self._looking = False
+        self._cleanup_running = False
 
 
-def may_share(spec: ContainerSpec) -> bool:
+def can_share(spec: ContainerSpec) -> bool:
     """Whether a task may run where others ran: its set-up is not special, and all that it leaves can be removed.
 
     A user of the host who sees the host's own files can leave nothing but temporary ones there.
     """
-    own = (spec.network, spec.files.scratch, spec.files.secrets)
-    if any(each is not None for each in own) or spec.files.configs:
+    special = (spec.network, spec.files.scratch, spec.files.secrets)
+    if any(each is not None for each in special) or spec.files.configs:
         return False
     plan = mounts.plan(spec)
-    folders = dict(plan.in_memory)
-    if plan.over_image or any(map(plan.within, folders)):
+    directories = dict(plan.in_memory)
+    if plan.over_image or any(map(plan.within, directories)):
         return False
     if spec.session is not None:
         return spec.host_folders is not None and spec.host_folders.system and spec.host_network
-    return mounts.TEMPORARY in folders and not (spec.host_folders or spec.host_network or spec.script)
+    return mounts.TEMPORARY in directories and not (spec.host_folders or spec.host_network or spec.script)
 
 
-def _left_by(spec: ContainerSpec) -> tuple[str, ...]:
+def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
     """Return what `keep` has to know to clear up after each task."""
-    folders = [QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
+    directories = [QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
     if spec.session is None:
-        return "0", "", *folders
-    return str(spec.session.uid), launcher.ORDERS, mounts.TEMPORARY, *folders
+        return "0", "", *directories
+    return str(spec.session.uid), launcher.SESSION_FILE, mounts.TEMPORARY, *directories
 
 
-def _whose(session: Session | None) -> Session | None:
+def _user_session(session: Session | None) -> Session | None:
     """Return what all tasks of a user have in common."""
     return session and Session(session.uid, session.gid, session.groups)
 
 
-def _have_look(line: Line) -> None:
+def _wake_waiters(group: ReuseGroup) -> None:
     """Have waiting tasks check whether it is time to set up another container."""
-    for each in line.waiting:
-        each.told.set()
+    for each in group.waiting:
+        each.wakeup.set()
 
 
-NOBODYS: dict[str, Any] = {
+NEUTRAL_TASK_FIELDS: dict[str, Any] = {
     "env": (),
     "labels": (),
     "time_limit_s": None,
@@ -366,9 +372,11 @@ NOBODYS: dict[str, Any] = {
     "first": False,
 }
 """Fields of a kept container's spec that belong to a single task, with neutral values."""
-OWN = {"name", "argv", "within", "session", *NOBODYS} - {"reuse"}
-_shared = attrgetter("reuse", *(each.name for each in fields(ContainerSpec) if each.name not in {*OWN, "reuse"}))
+PER_TASK_FIELDS = {"name", "argv", "within", "session", *NEUTRAL_TASK_FIELDS} - {"reuse"}
+_shared = attrgetter(
+    "reuse", *(each.name for each in fields(ContainerSpec) if each.name not in {*PER_TASK_FIELDS, "reuse"})
+)
 
 
-def _common(spec: ContainerSpec) -> object:
-    return _shared(spec), _whose(spec.session)
+def _reuse_key(spec: ContainerSpec) -> object:
+    return _shared(spec), _user_session(spec.session)

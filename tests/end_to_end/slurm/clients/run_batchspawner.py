@@ -31,7 +31,7 @@ def spawner(command):
     return made
 
 
-async def said(server, words):
+async def wait_for_log(server, words):
     log = Path(f"jupyterhub_slurmspawner_{server.job_id}.log")
     while not log.exists() or words not in log.read_text():
         await asyncio.sleep(0.3)
@@ -40,10 +40,10 @@ async def said(server, words):
 async def main():
     server = spawner("echo $JUPYTERHUB_USER on $SLURMD_NODENAME; sleep 600")
     node, _ = await server.start()
-    await said(server, f"{getpass.getuser()} on {node}")
+    await wait_for_log(server, f"{getpass.getuser()} on {node}")
     assert await server.poll() is None
     await server.stop()
-    await said(server, "SIGTERM received")
+    await wait_for_log(server, "SIGTERM received")
     assert await server.poll() == 1
 
     failing = spawner("until [ -e fail ]; do sleep 0.3; done; exit 3")

@@ -20,8 +20,8 @@ def until(job, state):
 
 app = PulsarApp(staging_directory=str(Path("staging").resolve()), conda_auto_init=False, conda_auto_install=False)
 try:
-    asked = {"job_plugin": "Slurm", "job_time": "10:00", "job_ncpus": "2", "job_--mem-per-cpu": "60M"}
-    manager = CliQueueManager("slurm", app, **asked)
+    options = {"job_plugin": "Slurm", "job_time": "10:00", "job_ncpus": "2", "job_--mem-per-cpu": "60M"}
+    manager = CliQueueManager("slurm", app, **options)
     good = launch("1", 'echo "$GALAXY_SLOTS $GALAXY_MEMORY_MB $GALAXY_MEMORY_MB_PER_SLOT"')
     bad = launch("2", "sh -c 'echo no reads >&2; exit 3'")
     for job in (good, bad):

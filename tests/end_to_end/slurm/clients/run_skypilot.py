@@ -8,10 +8,10 @@ os.environ["SKYPILOT_DISABLE_USAGE_COLLECTION"] = "1"
 from sky.adaptors.slurm import SlurmClient  # after it was told to report nothing
 
 
-def until(asked):
-    while not (answer := asked()):
+def until(condition):
+    while not (value := condition()):
         time.sleep(0.5)
-    return answer
+    return value
 
 
 client = SlurmClient(is_inside_slurm_cluster=True)

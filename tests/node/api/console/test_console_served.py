@@ -22,30 +22,30 @@ def client() -> httpx.AsyncClient:
 
 
 @pytest.mark.parametrize("name", FILES)
-async def test_every_file_has_its_type_and_the_policy(name: str) -> None:
+async def test_every_file_has_content_type_and_security_policy(name: str) -> None:
     async with client() as browser:
-        answer = await browser.get(PREFIX + name)
-    assert answer.status_code == 200
-    assert answer.content == (PAGE / name).read_bytes()
-    assert answer.headers["content-type"] == TYPES[Path(name).suffix]
-    assert answer.headers["x-content-type-options"] == "nosniff"
-    policy = dict(part.split(" ", 1) for part in answer.headers["content-security-policy"].split("; "))
+        response = await browser.get(PREFIX + name)
+    assert response.status_code == 200
+    assert response.content == (PAGE / name).read_bytes()
+    assert response.headers["content-type"] == TYPES[Path(name).suffix]
+    assert response.headers["x-content-type-options"] == "nosniff"
+    policy = dict(part.split(" ", 1) for part in response.headers["content-security-policy"].split("; "))
     assert policy["default-src"] == "'none'"
     assert policy["script-src"] == policy["style-src"] == policy["connect-src"] == "'self'"
     assert policy["frame-ancestors"] == "'none'"
     assert policy["require-trusted-types-for"] == "'script'"
-    assert "unsafe" not in answer.headers["content-security-policy"]
+    assert "unsafe" not in response.headers["content-security-policy"]
 
 
-async def test_the_console_is_the_page_at_the_top() -> None:
+async def test_root_redirects_to_console() -> None:
     async with client() as browser:
         for path in ("/", "/console"):
-            answer = await browser.get(path)
-            assert (answer.status_code, answer.headers["location"]) == (307, PREFIX)
+            response = await browser.get(path)
+            assert (response.status_code, response.headers["location"]) == (307, PREFIX)
         assert (await browser.get(PREFIX)).content == (PAGE / "index.html").read_bytes()
 
 
-async def test_what_a_browser_has_is_not_sent_again() -> None:
+async def test_cached_file_returns_304() -> None:
     async with client() as browser:
         first = await browser.get(PREFIX + "main.js")
         tag = first.headers["etag"]
@@ -64,24 +64,24 @@ async def test_what_a_browser_has_is_not_sent_again() -> None:
         *("/etc/passwd", "%2fetc%2fpasswd", "views", "views/", "main.js%00", "index.html/"),
     ],
 )
-async def test_no_path_leads_out_of_the_folder(path: str) -> None:
+async def test_path_traversal_is_rejected(path: str) -> None:
     async with client() as browser:
-        answer = await browser.request("GET", httpx.URL("http://n", raw_path=(PREFIX + path).encode()))
-    assert answer.status_code == 404
+        response = await browser.request("GET", httpx.URL("http://n", raw_path=(PREFIX + path).encode()))
+    assert response.status_code == 404
 
 
-async def test_files_are_only_read() -> None:
+async def test_post_is_not_allowed() -> None:
     async with client() as browser:
         assert (await browser.post(PREFIX + "main.js")).status_code == 405
 
 
-async def test_the_api_serves_the_console_without_a_token_and_nothing_else(fake_node) -> None:
+async def test_console_needs_no_token_but_api_does(fake_node) -> None:
     async with fake_node.client(user=None) as browser:
         assert (await browser.get(PREFIX)).status_code == 200
         assert (await browser.get("/v1/jobs")).status_code == 401
 
 
-def test_the_page_loads_nothing_foreign_and_makes_no_markup() -> None:
+def test_page_has_no_external_resources_or_dynamic_markup() -> None:
     for name in FILES:
         text = (PAGE / name).read_text().replace("http://www.w3.org/2000/svg", "")
         assert not re.search(r"https?://|//[a-z]+\.[a-z]", text), name
@@ -90,14 +90,14 @@ def test_the_page_loads_nothing_foreign_and_makes_no_markup() -> None:
     assert not re.search(r"\son[a-z]+=|\sstyle=|<script(?! type=\"module\" src=)|<style", page)
 
 
-def test_every_script_imports_files_that_are_there() -> None:
+def test_every_script_import_exists() -> None:
     for name in SCRIPTS:
         for wanted in re.findall(r"from '(\.[^']+)'", (PAGE / name).read_text()):
             assert ((PAGE / name).parent / wanted).is_file(), f"{name} imports {wanted}"
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_scripts_are_small_files_that_say_what_they_are(name: str) -> None:
+def test_scripts_are_small_and_start_with_comment(name: str) -> None:
     lines = (PAGE / name).read_text().splitlines()
     assert lines[0].startswith("// ")
     assert len(lines) < 250

@@ -11,9 +11,9 @@ from node.containers.images import upload
 from node.containers.images.store import Image, ImageStore
 
 
-async def import_folder(store: ImageStore, name: str, folder: Path) -> Image:
+async def import_folder(store: ImageStore, name: str, directory: Path) -> Image:
     async def tar() -> AsyncIterator[bytes]:
-        pieces = upload.read(folder)
+        pieces = upload.read(directory)
         while piece := await trio.to_thread.run_sync(next, pieces, b""):
             yield piece
 

@@ -10,10 +10,10 @@ import trio
 
 from node.base.config.sections import ResourcesSection
 from node.base.errors import InvalidConfig
-from node.base.host.cgroups.devices import merged
+from node.base.host.cgroups.devices import merge_rules
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.devices.cdi import Device, read_kinds
-from node.base.host.devices.device_instances import InstancePool, Instances, amounts, read_instances, rules
+from node.base.host.devices.device_instances import DevicePool, Instances, amounts, read_instances, rules
 from node.base.host.errors import HostError
 
 # What `nvidia-ctk cdi generate` writes, with devices that every machine has.
@@ -42,26 +42,26 @@ containerEdits:
 @pytest.fixture
 def described(tmp_path: Path) -> Path:
     """A folder of descriptions."""
-    lib, folder = tmp_path / "lib", tmp_path / "cdi"
+    lib, directory = tmp_path / "lib", tmp_path / "cdi"
     lib.mkdir()
-    folder.mkdir()
+    directory.mkdir()
     (lib / "libcuda.so.535.1").touch()
     (lib / "libcuda.so.1").symlink_to("libcuda.so.535.1")
     (lib / "libcudart.so.12").touch()
-    (folder / "nvidia.yaml").write_text(NVIDIA.format(lib=lib))
-    return folder
+    (directory / "nvidia.yaml").write_text(NVIDIA.format(lib=lib))
+    return directory
 
 
-def test_no_description_is_left_out_however_many_there_are(tmp_path: Path) -> None:
+def test_all_cdi_specs_are_loaded_regardless_of_count(tmp_path: Path) -> None:
     names = {f"example.com/c{number}" for number in range(100)}
     for number, name in enumerate(names):
         (tmp_path / f"{number}.json").write_text(json.dumps({"kind": name, "devices": []}))
     assert set(read_kinds([tmp_path])) == names
 
 
-def test_each_single_device_is_found_once(described: Path) -> None:
+def test_each_individual_device_is_found_once(described: Path) -> None:
     kind = read_kinds([described])["nvidia.com/gpu"]
-    assert kind.single() == ["0", "1"]
+    assert kind.individual_devices() == ["0", "1"]
     whole = kind.common + kind.devices["1"]
     assert whole.devices == (
         Device(Path("/dev/null"), "c 1:3 rwm", "/dev/nvidiactl", open=True),
@@ -70,12 +70,12 @@ def test_each_single_device_is_found_once(described: Path) -> None:
     assert whole.env == (("NVIDIA_VISIBLE_DEVICES", "void"),)
 
 
-def test_libraries_are_there_under_the_names_that_programs_ask_for(described: Path) -> None:
+def test_libraries_are_also_mounted_under_their_link_names(described: Path) -> None:
     files = read_kinds([described])["nvidia.com/gpu"].common.files
     assert [each.target for each in files] == ["/usr/lib/libcuda.so.535.1", "/usr/lib/libcuda.so.1"]
 
 
-def test_a_description_that_is_none_is_left_out(described: Path) -> None:
+def test_malformed_cdi_spec_is_skipped(described: Path) -> None:
     for name, text in (
         ("a.json", "{"),
         ("b.json", '{"kind": "x"}'),
@@ -87,7 +87,7 @@ def test_a_description_that_is_none_is_left_out(described: Path) -> None:
     assert list(read_kinds([described, described / "missing"])) == ["nvidia.com/gpu"]
 
 
-def test_the_gpus_of_a_host_are_found_unless_they_are_named(described: Path) -> None:
+def test_gpus_are_discovered_unless_configured_explicitly(described: Path) -> None:
     kinds = read_kinds([described])
     assert amounts({}, read_instances({}, kinds, find=True)) == {"gpu": 2}
     assert amounts({}, read_instances({}, kinds, find=False)) == {}
@@ -102,7 +102,7 @@ def test_the_gpus_of_a_host_are_found_unless_they_are_named(described: Path) -> 
     assert rules(instances) == ["c 1:3 rw", "c 1:3 rwm", "c 1:5 rw", "c 1:7 rw"]
 
 
-def test_gpus_that_are_described_several_times_are_there_once(described: Path) -> None:
+def test_gpu_described_by_several_specs_is_listed_once(described: Path) -> None:
     again = {
         "management.nvidia.com/gpu": {"all": ["/dev/zero", "/dev/full"]},
         "k8s.device-plugin.nvidia.com/gpu": {"GPU-1": ["/dev/zero"], "GPU-2": ["/dev/full"]},
@@ -122,7 +122,7 @@ def test_gpus_that_are_described_several_times_are_there_once(described: Path) -
     assert [each.source for each in gpus] == ["amd.com/gpu=0", "nvidia.com/gpu=0", "nvidia.com/gpu=1"]
 
 
-def test_devices_are_written_as_lists_and_texts() -> None:
+def test_devices_can_be_configured_as_lists_or_strings() -> None:
     read = ResourcesSection.read(
         {"extra": {"gpu": ["a100:/dev/nvidia0", "/dev/nvidia1"], "x": "3", "y": "nvidia.com/gpu"}}
     )
@@ -132,44 +132,44 @@ def test_devices_are_written_as_lists_and_texts() -> None:
             ResourcesSection.read({"extra": {"gpu": wrong}})
 
 
-def pool(path: Path) -> InstancePool:
+def make_pool(path: Path) -> DevicePool:
     extra = {"gpu": "a100:/dev/null a100:/dev/zero t4:/dev/full /dev/random"}
-    return InstancePool(path / "devices.json", read_instances(extra, {}, find=False))
+    return DevicePool(path / "devices.json", read_instances(extra, {}, find=False))
 
 
-def test_devices_are_given_back_where_that_can_not_be_written(tmp_path: Path) -> None:
+def test_devices_are_released_even_if_state_cannot_be_written(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
-    own = pool(tmp_path / "data")
-    own.take("a", {"gpu": 2})
+    device_pool = make_pool(tmp_path / "data")
+    device_pool.acquire("a", {"gpu": 2})
     (tmp_path / "data").rename(tmp_path / "away")
-    own.give_back("a")
-    assert not own.holders()
+    device_pool.release("a")
+    assert not device_pool.holders()
 
 
-def test_a_device_has_one_holder_until_it_is_given_back(tmp_path: Path) -> None:
-    own = pool(tmp_path)
-    one, two = (own.take(name, {"gpu": 2})["gpu"] for name in "ab")
+def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
+    device_pool = make_pool(tmp_path)
+    one, two = (device_pool.acquire(name, {"gpu": 2})["gpu"] for name in "ab")
     assert {each.source for each in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
     with pytest.raises(HostError, match="1 of gpu are asked for"):
-        own.take("c", {"gpu": 1})
-    again = pool(tmp_path)  # the agent's next start
-    assert again.take("a", {"gpu": 2})["gpu"] == one
-    again.give_back("a")
-    again.give_back("a")
-    assert again.take("c", {"gpu": 2})["gpu"] == one
+        device_pool.acquire("c", {"gpu": 1})
+    again = make_pool(tmp_path)  # the agent's next start
+    assert again.acquire("a", {"gpu": 2})["gpu"] == one
+    again.release("a")
+    again.release("a")
+    assert again.acquire("c", {"gpu": 2})["gpu"] == one
 
 
-def test_who_names_a_type_gets_it_and_who_names_none_leaves_the_rare_ones(tmp_path: Path) -> None:
-    own = pool(tmp_path)
-    assert [each.type for each in own.take("a", {"gpu": 1})["gpu"]] == ["a100"]
-    assert "t4" in [each.type for each in own.take("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
+def test_typed_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_path: Path) -> None:
+    device_pool = make_pool(tmp_path)
+    assert [each.type for each in device_pool.acquire("a", {"gpu": 1})["gpu"]] == ["a100"]
+    assert "t4" in [each.type for each in device_pool.acquire("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
     with pytest.raises(HostError, match="gpu/t4"):
-        own.take("c", {"gpu": 1, "gpu/t4": 1})
+        device_pool.acquire("c", {"gpu": 1, "gpu/t4": 1})
 
 
-def test_who_is_granted_a_device_that_all_may_use_has_one_rule_for_it() -> None:
+def test_granting_commonly_allowed_device_yields_single_rule() -> None:
     """The kernel merges them, and the group is compared with what was written."""
-    assert merged(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
+    assert merge_rules(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
 
 
 def test_symlink_hook_is_emulated_and_other_edits_are_reported(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host.mounts.directory_quota import make_bounded, rename_in_place
+from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 
 MIB = 1 << 20
 DISKS = {
@@ -33,7 +33,7 @@ def fits(path: Path, size: int) -> bool:
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts disks")
 @pytest.mark.parametrize("kind", DISKS)
-def test_no_more_fits_below_a_folder_than_its_bound(tmp_path: Path, kind: str) -> None:
+def test_directory_cannot_grow_beyond_its_quota(tmp_path: Path, kind: str) -> None:
     make, options = DISKS[kind]
     if shutil.which(make[0]) is None:
         pytest.skip(f"no {make[0]}")
@@ -48,19 +48,19 @@ def test_no_more_fits_below_a_folder_than_its_bound(tmp_path: Path, kind: str) -
         pytest.skip(f"this kernel has no quotas for it: {error.stderr.decode().strip()}")
     try:
         if kind == "btrfs":
-            assert not make_bounded(mounted / "too-early", 10 * MIB), "nobody has switched quotas on"
+            assert not create_with_quota(mounted / "too-early", 10 * MIB), "nobody has switched quotas on"
             run("btrfs", "quota", "enable", mounted)
-        assert make_bounded(mounted / "ana", 10 * MIB)
-        assert make_bounded(mounted / "bo", 10 * MIB)
+        assert create_with_quota(mounted / "ana", 10 * MIB)
+        assert create_with_quota(mounted / "bo", 10 * MIB)
         (mounted / "cleo/older/inner").mkdir(parents=True)
-        make_bounded(mounted / "cleo", 10 * MIB)
+        create_with_quota(mounted / "cleo", 10 * MIB)
         rename_in_place(mounted / "cleo/older", "renamed")  # It predates the quota.
         (mounted / "cleo/renamed/inner").rename(mounted / "cleo/renamed/still-movable")
         (mounted / "ana/data").mkdir()
         assert fits(mounted / "ana/data/some", 5 * MIB)
         assert not fits(mounted / "ana/data/more", 20 * MIB)
         assert fits(mounted / "bo/some", 5 * MIB)
-        assert make_bounded(mounted / "ana", 60 * MIB), "as after a change of the configuration"
+        assert create_with_quota(mounted / "ana", 60 * MIB), "as after a change of the configuration"
         assert fits(mounted / "ana/data/more", 20 * MIB)
     finally:
         run("umount", mounted)

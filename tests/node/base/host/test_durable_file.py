@@ -10,7 +10,7 @@ import pytest
 from node.base.host.durable_file import ensure_content
 
 
-def test_a_file_that_says_what_it_should_needs_no_room(tmp_path: Path) -> None:
+def test_file_with_correct_content_needs_no_free_space(tmp_path: Path) -> None:
     path = tmp_path / "seccomp"
     ensure_content(path, "deny")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -37,7 +37,7 @@ looked(["answering"])
 
 
 @pytest.mark.root
-def test_a_firewall_that_drops_what_containers_send_is_named_until_it_has_rules_for_their_bridge() -> None:
+def test_firewall_dropping_container_traffic_is_reported_until_fixed() -> None:
     program = "iptables-legacy"
     if not (shutil.which("unshare") and shutil.which(program)):
         pytest.skip(f"needs util-linux and {program}")
@@ -66,7 +66,7 @@ print(*(f'{each.name}={each.severity}' for each in check_firewall(HostView())))"
 
 
 @pytest.mark.root
-def test_a_table_that_belongs_to_a_program_closes_like_any() -> None:
+def test_table_owned_by_a_program_is_checked_like_any_other() -> None:
     """firewalld's do from 2.1 on."""
     if not (shutil.which("unshare") and shutil.which("nft")):
         pytest.skip("needs util-linux and nft")

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.base.host.mounts.idmap import NOBODY, IdMap, keep_own
+from node.base.host.mounts.idmap import NOBODY, IdMap, range_mapping
 from scheduler.model.spec.user import GROUPS_MAX
 
 WIDTH = 65_536
@@ -16,15 +16,15 @@ own_ids = st.lists(st.integers(0, 3 * WIDTH), max_size=8)
 
 
 @given(own=own_ids, inside=st.integers(0, 3 * WIDTH))
-def test_own_ids_stay_and_all_others_go_to_the_range(own: list[int], inside: int) -> None:
-    on_host = keep_own(FIRST, WIDTH, own).host_user(inside)
+def test_user_ids_are_preserved_and_others_map_into_range(own: list[int], inside: int) -> None:
+    on_host = range_mapping(FIRST, WIDTH, own).host_user(inside)
     assert on_host == (inside if inside in own else FIRST + inside if inside < WIDTH else NOBODY)
 
 
 @given(own=own_ids)
 def test_no_id_is_mapped_twice(own: list[int]) -> None:
     """The kernel refuses such a map."""
-    maps = keep_own(FIRST, WIDTH, own).users
+    maps = range_mapping(FIRST, WIDTH, own).users
     for side in ("on_disk", "on_host"):
         ends = sorted((getattr(each, side), getattr(each, side) + each.count) for each in maps)
         assert all(end <= start for (_, end), (start, _) in pairwise(ends))
@@ -32,21 +32,21 @@ def test_no_id_is_mapped_twice(own: list[int]) -> None:
 
 
 @given(own=own_ids, first=st.integers(0, 10 * WIDTH), count=st.integers(1, WIDTH), inside=st.integers(0, WIDTH - 1))
-def test_a_disk_has_as_many_ids_as_it_was_given(own: list[int], first: int, count: int, inside: int) -> None:
-    mapping = keep_own(FIRST, WIDTH, own)
+def test_disk_mapping_covers_only_the_given_id_count(own: list[int], first: int, count: int, inside: int) -> None:
+    mapping = range_mapping(FIRST, WIDTH, own)
     on_host = mapping.on_disk(first, count).host_user(first + inside)
     assert on_host == (mapping.host_user(inside) if inside < count else NOBODY)
 
 
-def test_a_user_in_very_many_groups_has_them_all() -> None:
+def test_user_with_very_many_groups_keeps_all_of_them() -> None:
     """The kernel takes less than a page of text, and 340 lines."""
     own = range(900_000, 900_000 + 3 * GROUPS_MAX, 3)
     for groups in (own, range(1000, 1000 + 3 * GROUPS_MAX, 3)):
-        mapping = keep_own(4_000_000_000, WIDTH, (), groups)
+        mapping = range_mapping(4_000_000_000, WIDTH, (), groups)
         assert all(mapping.host_group(each) == each for each in groups)
         text = "".join(f"{each.on_disk} {each.on_host} {each.count}\n" for each in mapping.groups)
         assert len(text) < 4096
 
 
-def test_without_ids_to_keep_the_mapping_is_the_plain_range() -> None:
-    assert keep_own(FIRST, WIDTH).users == keep_own(FIRST, WIDTH).groups == (IdMap(0, FIRST, WIDTH),)
+def test_mapping_without_preserved_ids_is_plain_range() -> None:
+    assert range_mapping(FIRST, WIDTH).users == range_mapping(FIRST, WIDTH).groups == (IdMap(0, FIRST, WIDTH),)

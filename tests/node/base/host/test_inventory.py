@@ -21,34 +21,34 @@ from node.base.host.swap import read_swap
 from scheduler.model.resources import Resources
 
 GIB = 2**30
-FREE = AgentLimits(None, None, "v2")
+NO_LIMITS = AgentLimits(None, None, "v2")
 RESERVE = Resources(0, 2**28)
 
 
-def test_capacity_is_the_host_s_and_the_reserve_is_kept_back() -> None:
-    inventory = take_inventory(Resources(), Resources(100, 2**28), {}, "lxc", FREE)
+def test_allocatable_is_host_capacity_minus_reserve() -> None:
+    inventory = take_inventory(Resources(), Resources(100, 2**28), {}, "lxc", NO_LIMITS)
     assert inventory.capacity.memory_bytes == psutil.virtual_memory().total
     assert inventory.capacity.cpu_milli % 1000 == 0
     assert inventory.capacity - inventory.allocatable == Resources(100, 2**28)
 
 
-def test_settings_win_over_measurement() -> None:
+def test_settings_override_measurement() -> None:
     whole = Resources(64_000, 999 * GIB)
     assert take_inventory(whole, Resources(), {}, "lxc", AgentLimits(GIB, 500, "v2")).allocatable == whole
 
 
-def test_a_confined_agent_offers_no_more_than_it_may_use() -> None:
+def test_agent_offers_no_more_than_its_cgroup_limits() -> None:
     inventory = take_inventory(Resources(), RESERVE, {}, "process", AgentLimits(GIB, 500, "v2"))
     assert inventory.capacity == Resources(500, GIB)
 
 
-def test_a_reserve_that_leaves_nothing_is_refused_by_name() -> None:
+def test_reserve_that_consumes_all_capacity_is_rejected() -> None:
     with pytest.raises(HostError, match=r"memory: the reserve \(268435456\) leaves nothing .* \(134217728\)"):
         take_inventory(Resources(), RESERVE, {}, "lxc", AgentLimits(2**27, None, "v2"))
 
 
-def test_labels_say_what_a_job_may_ask_for() -> None:
-    labels = dict(take_inventory(Resources(), RESERVE, {}, "lxc", FREE).labels)
+def test_labels_describe_arch_cgroup_kernel_and_runtime() -> None:
+    labels = dict(take_inventory(Resources(), RESERVE, {}, "lxc", NO_LIMITS).labels)
     assert set(labels) == {"arch", "cgroup", "kernel", "runtime"}
     assert (labels["cgroup"], labels["runtime"]) == ("v2", "lxc")
 
@@ -56,24 +56,24 @@ def test_labels_say_what_a_job_may_ask_for() -> None:
 class FakeHost:
     """A /proc and cgroup mounts in a folder."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.mounts: list[str] = []
         self.groups = ["0::/"]
-        (folder / "proc/self").mkdir(parents=True)
+        (directory / "proc/self").mkdir(parents=True)
 
     def mount(self, point: str, options: str, root: str = "/", kind: str = "cgroup") -> None:
         self.mounts.append(f"31 23 0:28 {root} {point} rw,relatime shared:9 - {kind} {kind} {options}")
 
     def write(self, path: str, text: str) -> None:
-        target = self.folder / path.lstrip("/")
+        target = self.directory / path.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(text + "\n")
 
-    def confinement(self) -> AgentLimits:
+    def agent_limits(self) -> AgentLimits:
         self.write("proc/self/mountinfo", "\n".join(["22 1 8:1 / / rw - ext4 /dev/sda rw", *self.mounts]))
         self.write("proc/self/cgroup", "\n".join(self.groups))
-        return read_agent_limits(self.folder / "proc", self.folder)
+        return read_agent_limits(self.directory / "proc", self.directory)
 
 
 @pytest.fixture
@@ -81,17 +81,17 @@ def host(tmp_path: Path) -> FakeHost:
     return FakeHost(tmp_path)
 
 
-def test_on_v2_the_tightest_limit_on_the_way_up_counts(host: FakeHost) -> None:
+def test_cgroup_v2_uses_tightest_limit_among_ancestors(host: FakeHost) -> None:
     host.mount("/sys/fs/cgroup", "rw,nsdelegate", kind="cgroup2")
     host.groups = ["0::/system.slice/fofoca.service"]
     host.write("/sys/fs/cgroup/system.slice/memory.max", str(2 * GIB))
     host.write("/sys/fs/cgroup/system.slice/cpu.max", "max 100000")
     host.write("/sys/fs/cgroup/system.slice/fofoca.service/memory.max", str(4 * GIB))
     host.write("/sys/fs/cgroup/system.slice/fofoca.service/cpu.max", "150000 100000")
-    assert host.confinement() == AgentLimits(2 * GIB, 1500, "v2")
+    assert host.agent_limits() == AgentLimits(2 * GIB, 1500, "v2")
 
 
-def test_on_v1_each_controller_has_a_hierarchy_and_unlimited_is_no_limit(host: FakeHost) -> None:
+def test_cgroup_v1_reads_each_controller_and_ignores_unlimited_values(host: FakeHost) -> None:
     host.mount("/sys/fs/cgroup/memory", "rw,memory")
     host.mount("/sys/fs/cgroup/cpu,cpuacct", "rw,cpu,cpuacct")
     host.groups = ["4:memory:/agent", "2:cpu,cpuacct:/agent"]
@@ -99,16 +99,16 @@ def test_on_v1_each_controller_has_a_hierarchy_and_unlimited_is_no_limit(host: F
     host.write("/sys/fs/cgroup/memory/agent/memory.limit_in_bytes", str(GIB))
     host.write("/sys/fs/cgroup/cpu,cpuacct/agent/cpu.cfs_quota_us", "-1")
     host.write("/sys/fs/cgroup/cpu,cpuacct/agent/cpu.cfs_period_us", "100000")
-    assert host.confinement() == AgentLimits(GIB, None, "v1")
+    assert host.agent_limits() == AgentLimits(GIB, None, "v1")
     host.write("/sys/fs/cgroup/cpu,cpuacct/agent/cpu.cfs_quota_us", "25000")
-    assert host.confinement() == AgentLimits(GIB, 250, "v1")
+    assert host.agent_limits() == AgentLimits(GIB, 250, "v1")
 
 
-def test_in_a_container_that_sees_the_host_s_path_the_mount_s_root_is_taken_off(host: FakeHost) -> None:
+def test_mount_root_is_stripped_from_cgroup_path_inside_container(host: FakeHost) -> None:
     host.mount("/sys/fs/cgroup/memory", "rw,memory", root="/docker/abc")
     host.groups = ["4:memory:/docker/abc"]
     host.write("/sys/fs/cgroup/memory/memory.limit_in_bytes", str(GIB))
-    assert host.confinement().memory_bytes == GIB
+    assert host.agent_limits().memory_bytes == GIB
 
 
 @pytest.mark.parametrize(
@@ -120,19 +120,17 @@ def test_in_a_container_that_sees_the_host_s_path_the_mount_s_root_is_taken_off(
         ([("/sys/fs/cgroup/memory", "rw,memory", "cgroup")], "v1"),
     ],
 )
-def test_the_cgroup_layout_is_told_from_the_mounts(
-    host: FakeHost, mounts: list[tuple[str, str, str]], layout: str
-) -> None:
+def test_cgroup_layout_is_detected_from_mounts(host: FakeHost, mounts: list[tuple[str, str, str]], layout: str) -> None:
     for point, options, kind in mounts:
         host.mount(point, options, kind=kind)
-    assert host.confinement().layout == layout
+    assert host.agent_limits().layout == layout
 
 
-def test_this_host_can_be_read() -> None:
+def test_limits_of_real_host_are_readable() -> None:
     assert read_agent_limits().layout in ("v1", "v2", "hybrid", "none")
 
 
-def test_a_sample_is_cheap_and_plausible() -> None:
+def test_sample_is_cheap_and_plausible() -> None:
     sampler = UsageSampler()
     costs_s = []
     for _ in range(21):
@@ -143,7 +141,7 @@ def test_a_sample_is_cheap_and_plausible() -> None:
     assert 0 < used.memory_bytes <= psutil.virtual_memory().total
 
 
-def test_processors_are_busy_with_all_but_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_busy_time_excludes_idle_and_iowait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stat, now_s = tmp_path / "stat", [1000.0]
     monkeypatch.setattr("node.base.host.inventory.STAT", stat)
     monkeypatch.setattr("node.base.host.inventory.CLOCK_TICKS", 100)
@@ -159,7 +157,7 @@ def test_swap_is_counted_in_bytes() -> None:
     assert swap_bytes() == psutil.swap_memory().total
 
 
-def test_pressure_is_read_where_the_kernel_measures_it(tmp_path: Path) -> None:
+def test_pressure_is_read_if_kernel_provides_it(tmp_path: Path) -> None:
     assert read_pressure(tmp_path) is None
     for name, percent in (("cpu", "1.50"), ("memory", "0.00"), ("io", "99.99")):
         (tmp_path / name).write_text(f"some avg10={percent} avg60=0.05 avg300=0.01 total=1\nfull avg10=7\n")
@@ -168,7 +166,7 @@ def test_pressure_is_read_where_the_kernel_measures_it(tmp_path: Path) -> None:
     assert (pressure.cpu, pressure.memory, pressure.io) == (1.5, 0.0, 99.99)
 
 
-def test_cpu_use_is_the_mean_between_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_usage_is_averaged_between_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     busy_s, now_s = [100.0], [1000.0]
     monkeypatch.setattr("node.base.host.inventory._busy_s", lambda: busy_s[0])
     monkeypatch.setattr("node.base.host.inventory.time.monotonic", lambda: now_s[0])
@@ -181,7 +179,7 @@ def test_cpu_use_is_the_mean_between_samples(monkeypatch: pytest.MonkeyPatch) ->
     assert sampler.sample().cpu_milli == 0
 
 
-def test_swap_in_zram_takes_memory_and_swap_on_a_disk_does_not(tmp_path: Path) -> None:
+def test_zram_swap_consumes_memory_but_disk_swap_does_not(tmp_path: Path) -> None:
     swaps = tmp_path / "swaps"
     assert read_swap(swaps, tmp_path) == (0, 0.0)
     swaps.write_text("Filename Type Size Used Priority\n/dev/zram0 partition 4096 1024 100\n/swap file 4096 3072 -2\n")

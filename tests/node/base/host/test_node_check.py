@@ -40,7 +40,7 @@ def host(tmp_path: Path) -> HostView:
     for setting in sysctls.SETTINGS:
         path = tmp_path / "proc/sys" / setting.name.replace(".", "/")
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(setting.wanted + "\n")
+        path.write_text(setting.recommended + "\n")
     return HostView(tmp_path, PROGRAMS, is_root=True, release="6.1.0-13-amd64", lxc="5.0.2")
 
 
@@ -48,23 +48,25 @@ def findings_of(host: HostView) -> dict[str, Finding]:
     return {each.name: each for each in (*checks.check_host(host), *sysctls.check_sysctls(host))}
 
 
-def wrong(host: HostView) -> set[str]:
+def failed_checks(host: HostView) -> set[str]:
     return {name for name, each in findings_of(host).items() if each.severity is not Severity.OK}
 
 
-def test_on_a_sound_host_everything_is_fine(host: HostView) -> None:
-    assert wrong(host) - {"disk space", "files on disk"} == set()
+def test_healthy_host_passes_all_checks(host: HostView) -> None:
+    assert failed_checks(host) - {"disk space", "files on disk"} == set()
     assert (
-        checks.worst(each for each in findings_of(host).values() if not each.name.endswith(("disk space", "on disk")))
+        checks.worst_severity(
+            each for each in findings_of(host).values() if not each.name.endswith(("disk space", "on disk"))
+        )
         is Severity.OK
     )
 
 
-def test_each_finding_says_what_it_means_and_what_to_do(tmp_path: Path) -> None:
+def test_every_problem_has_explanation_and_fix(tmp_path: Path) -> None:
     bare = findings_of(HostView(tmp_path, frozenset(), is_root=False, release="4.19.0"))
     for each in bare.values():
         assert (each.severity is Severity.OK) == (each.fix == "" and each.meaning == ""), each
-    assert checks.worst(bare.values()) is Severity.ERROR
+    assert checks.worst_severity(bare.values()) is Severity.ERROR
     for name in (
         "root",
         "Linux",
@@ -88,16 +90,16 @@ def test_each_finding_says_what_it_means_and_what_to_do(tmp_path: Path) -> None:
         ("", True, Severity.OK, ""),
     ],
 )
-def test_releases_of_lxc_that_can_start_no_container_here_are_told(
+def test_incompatible_lxc_versions_are_reported(
     host: HostView, version: str, v1: bool, severity: Severity, said: str
 ) -> None:
     if v1:
         (host.root / "sys/fs/cgroup/cgroup.controllers").unlink()
         (host.root / "sys/fs/cgroup/memory").mkdir()
         (host.root / "sys/fs/cgroup/memory/tasks").write_text("")
-    told = findings_of(replace(host, lxc=version))["LXC"]
-    assert (told.severity, said in told.meaning + told.fix) == (severity, True)
-    assert (lxc_release.obstacle(version, v1=v1) is None) == (severity is Severity.OK)
+    finding = findings_of(replace(host, lxc=version))["LXC"]
+    assert (finding.severity, said in finding.meaning + finding.fix) == (severity, True)
+    assert (lxc_release.incompatibility(version, v1=v1) is None) == (severity is Severity.OK)
 
 
 @pytest.mark.parametrize(
@@ -108,60 +110,58 @@ def test_releases_of_lxc_that_can_start_no_container_here_are_told(
         ("5.19.0", (Severity.OK, Severity.OK)),
     ],
 )
-def test_kernels_on_which_images_are_copied_are_told(
+def test_kernels_that_require_copying_images_are_reported(
     host: HostView, release: str, severities: tuple[Severity, Severity]
 ) -> None:
-    told = findings_of(replace(host, release=release))
-    assert (told["Linux"].severity, told["image layers"].severity) == severities
-    assert told["image directories"].severity is (Severity.WARNING if release.startswith("5.10") else Severity.OK)
+    findings = findings_of(replace(host, release=release))
+    assert (findings["Linux"].severity, findings["image layers"].severity) == severities
+    assert findings["image directories"].severity is (Severity.WARNING if release.startswith("5.10") else Severity.OK)
 
 
-def test_a_data_directory_that_containers_cannot_reach_is_told(host: HostView) -> None:
+def test_data_directory_inaccessible_to_containers_is_reported(host: HostView) -> None:
     (host.root / "root/data").mkdir(parents=True)
     (host.root / "root").chmod(0o700)
-    told = findings_of(replace(host, data_directory="/root/data/fofoca"))["way to the data directory"]
-    assert (told.severity, told.found) == (Severity.ERROR, "/root is closed")
+    finding = findings_of(replace(host, data_directory="/root/data/fofoca"))["way to the data directory"]
+    assert (finding.severity, finding.found) == (Severity.ERROR, "/root is closed")
 
 
-def test_an_overlay_module_that_is_loaded_when_it_is_needed_is_there(host: HostView) -> None:
+def test_loadable_overlay_module_counts_as_available(host: HostView) -> None:
     (host.root / "proc/filesystems").write_text("nodev\tproc\n")
-    assert "overlay file system" in wrong(host)
+    assert "overlay file system" in failed_checks(host)
     modules = host.root / "lib/modules/6.1.0-13-amd64"
     modules.mkdir(parents=True)
     (modules / "modules.dep").write_text("kernel/fs/overlayfs/overlay.ko:\n")
-    assert "overlay file system" not in wrong(host)
+    assert "overlay file system" not in failed_checks(host)
 
 
 @pytest.mark.parametrize("lacking", sorted(PROGRAMS))
-def test_a_missing_program_is_named(host: HostView, lacking: str) -> None:
+def test_missing_program_is_named(host: HostView, lacking: str) -> None:
     assert any(
         lacking in name or (lacking == "cc" and "compiler" in name)
-        for name in wrong(replace(host, programs=PROGRAMS - {lacking}))
+        for name in failed_checks(replace(host, programs=PROGRAMS - {lacking}))
     )
 
 
-def test_the_disk_of_the_data_directory_is_looked_at_and_no_other(
-    host: HostView, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_disk_of_data_directory_is_checked(host: HostView, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = host.root / "proc/self/mounts"
     mounts.write_text(f"{mounts.read_text()}\n/dev/sdb1 /var ext4 rw,discard 0 0\n/dev/sdc1 /var/lib/x ext4 rw 0 0")
     assert findings_of(host)["discards"].severity is Severity.NOTE
     mounts.write_text(f"{mounts.read_text()}\n/dev/sdd1 /var/lib/fofoca ext4 rw 0 0")
     assert findings_of(host)["discards"].severity is Severity.OK
-    monkeypatch.setattr(HostView, "free_files", lambda *_: 1_000)
+    monkeypatch.setattr(HostView, "free_inodes", lambda *_: 1_000)
     assert findings_of(host)["files on disk"].severity is Severity.WARNING
-    monkeypatch.setattr(HostView, "free_files", lambda *_: None)
+    monkeypatch.setattr(HostView, "free_inodes", lambda *_: None)
     assert findings_of(host)["files on disk"].severity is Severity.OK
 
 
-def test_sub_ids_of_root_are_not_asked_for_but_a_users_in_containers_range_are_told(host: HostView) -> None:
+def test_root_needs_no_subids_but_user_subids_in_container_range_are_reported(host: HostView) -> None:
     (host.root / "etc/subuid").unlink()
-    assert "sub-ids of local users" not in wrong(host)
+    assert "sub-ids of local users" not in failed_checks(host)
     (host.root / "etc/subgid").write_text("ana:165536:65536\n# a comment\nbroken\n")
-    told = findings_of(host)["sub-ids of local users"]
-    assert told.severity is Severity.WARNING
-    assert "ana" in told.meaning
-    assert "first_user_id" in told.fix
+    finding = findings_of(host)["sub-ids of local users"]
+    assert finding.severity is Severity.WARNING
+    assert "ana" in finding.meaning
+    assert "first_user_id" in finding.fix
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_sub_ids_of_root_are_not_asked_for_but_a_users_in_containers_range_are_t
         ("v1", ["memory", "cpu"], {"cgroup pids", "cgroup cpuset", "cgroup io", "cgroup hugetlb"}),
     ],
 )
-def test_the_layout_of_control_groups_and_missing_controllers_are_told(
+def test_cgroup_layout_and_missing_controllers_are_reported(
     host: HostView, layout: str, paths: list[str], lacking: set[str]
 ) -> None:
     (host.root / "sys/fs/cgroup/cgroup.controllers").unlink()
@@ -180,18 +180,18 @@ def test_the_layout_of_control_groups_and_missing_controllers_are_told(
         (host.root / "sys/fs/cgroup" / name).mkdir()
         (host.root / "sys/fs/cgroup" / name / "tasks").write_text("")
     assert findings_of(host)["cgroup layout"].found == layout
-    assert {name for name in wrong(host) if name.startswith("cgroup")} == lacking
+    assert {name for name in failed_checks(host) if name.startswith("cgroup")} == lacking
 
 
-def test_a_controller_may_be_on_either_tree(host: HostView) -> None:
+def test_controller_may_be_in_either_hierarchy(host: HostView) -> None:
     (host.root / "sys/fs/cgroup/cgroup.controllers").unlink()
     (host.root / "sys/fs/cgroup/unified").mkdir()
     (host.root / "sys/fs/cgroup/unified/cgroup.controllers").write_text("hugetlb\n")
-    assert "cgroup hugetlb" not in wrong(host), "the agent uses it there"
+    assert "cgroup hugetlb" not in failed_checks(host), "the agent uses it there"
     assert "-o blkio none /sys/fs/cgroup/blkio" in findings_of(host)["cgroup io"].fix
 
 
-def test_what_is_there_but_off_is_switched_on_and_not_installed(host: HostView) -> None:
+def test_fix_enables_disabled_feature_instead_of_installing_it(host: HostView) -> None:
     mounts, enforce = host.root / "proc/self/mounts", host.root / "sys/fs/selinux/enforce"
     mounts.write_text("/dev/sda1 / ext4 rw,relatime 0 0\n")
     enforce.unlink()
@@ -205,41 +205,43 @@ def test_what_is_there_but_off_is_switched_on_and_not_installed(host: HostView) 
     assert findings_of(host)["mandatory access control"].fix == "use a kernel with AppArmor or SELinux"
 
 
-def test_swap_that_nobody_counts_is_told(host: HostView) -> None:
+def test_unaccounted_swap_is_reported(host: HostView) -> None:
     (host.root / "proc/swaps").write_text("Filename Type Size Used Priority\n/swap file 1 0 -2\n")
-    assert "swap" not in wrong(host)
+    assert "swap" not in failed_checks(host)
     (host.root / "sys/fs/cgroup/cgroup.controllers").unlink()
-    assert "swap" in wrong(host)
+    assert "swap" in failed_checks(host)
 
 
 @pytest.mark.parametrize("setting", sysctls.SETTINGS, ids=lambda setting: setting.name)
-def test_a_setting_that_is_wrong_is_fixed_by_the_command_told(host: HostView, setting: sysctls.Setting) -> None:
+def test_suggested_command_fixes_wrong_sysctl(host: HostView, setting: sysctls.SysctlCheck) -> None:
     path = host.root / "proc/sys" / setting.name.replace(".", "/")
-    path.write_text(next(value for value in ("0", "2", "-1", "|/handler") if not setting.good(value)))
-    (told,) = [each for each in sysctls.check_sysctls(host) if each.name == setting.name]
-    assert told.severity is setting.severity
-    line = re.fullmatch(r"echo '([a-z0-9_.-]+) = (\S+)' >> /etc/sysctl.d/\S+ && sysctl -p /etc/sysctl.d/\S+", told.fix)
+    path.write_text(next(value for value in ("0", "2", "-1", "|/handler") if not setting.is_ok(value)))
+    (finding,) = [each for each in sysctls.check_sysctls(host) if each.name == setting.name]
+    assert finding.severity is setting.severity
+    line = re.fullmatch(
+        r"echo '([a-z0-9_.-]+) = (\S+)' >> /etc/sysctl.d/\S+ && sysctl -p /etc/sysctl.d/\S+", finding.fix
+    )
     assert line is not None
     assert line[1] == setting.name
-    assert setting.good(line[2]), "what the fix sets is sound"
+    assert setting.is_ok(line[2]), "what the fix sets is sound"
 
 
-def test_a_setting_that_the_kernel_lacks_is_passed_over(tmp_path: Path) -> None:
+def test_sysctl_missing_from_kernel_is_skipped(tmp_path: Path) -> None:
     assert list(sysctls.check_sysctls(HostView(tmp_path))) == []
 
 
-def test_this_very_host_can_be_looked_at() -> None:
+def test_real_host_can_be_checked() -> None:
     findings: Iterable[Finding] = [*checks.check_host(HostView()), *sysctls.check_sysctls(HostView())]
     assert {"Python", "Linux", "cgroup layout"} <= {each.name for each in findings}
 
 
-def test_packages_that_the_check_asks_for_are_installed_by_prepare_host(tmp_path: Path) -> None:
+def test_prepare_host_installs_packages_that_check_requires(tmp_path: Path) -> None:
     """tools/prepare-host gets every package that containers can't do without, or lose a feature without."""
     set_up = (Path(__file__).parents[4] / "tools" / "prepare-host").read_text()
     bare = [each for each in checks.check_host(HostView(tmp_path, frozenset())) if each.name != "kernel crash dumps"]
     fixes = [each.fix.removeprefix("apt-get install ") for each in bare if each.fix.startswith("apt-get install ")]
-    asked = {package for fix in fixes for package in fix.split()}
-    needless = {"lxcfs", "util-linux"}  # a daemon, which operators choose; part of every Debian
-    assert {"lxc", "iproute2", "nftables", "e2fsprogs"} <= asked
-    missing = [package for package in asked - needless if not re.search(rf"\b{re.escape(package)}\b", set_up)]
+    required = {package for fix in fixes for package in fix.split()}
+    exempt = {"lxcfs", "util-linux"}  # a daemon, which operators choose; part of every Debian
+    assert {"lxc", "iproute2", "nftables", "e2fsprogs"} <= required
+    missing = [package for package in required - exempt if not re.search(rf"\b{re.escape(package)}\b", set_up)]
     assert not missing

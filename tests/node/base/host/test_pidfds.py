@@ -25,7 +25,7 @@ def calls(request: pytest.FixtureRequest) -> Iterator[ModuleType]:
     importlib.reload(pidfds)
 
 
-def test_a_process_is_signalled_and_its_end_is_told(calls: ModuleType) -> None:
+def test_pidfd_signals_process_and_reports_its_exit(calls: ModuleType) -> None:
     process = subprocess.Popen(["sleep", "60"])
     pidfd = calls.open_pidfd(process.pid)
     try:

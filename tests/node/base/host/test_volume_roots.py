@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 
 from node.base.errors import InvalidConfig
 from node.base.host.mounts.mount_points import MountPointError, make_file_points, make_mount_points
-from node.base.host.mounts.volumes import VolumeError, VolumeRoot, open_folder, read_roots
+from node.base.host.mounts.volumes import VolumeError, VolumeRoot, open_directory, read_roots
 
 
-def test_a_root_is_read_only_for_everybody_and_makes_nothing_unless_said() -> None:
+def test_root_defaults_to_read_only_for_all_users_without_creation() -> None:
     (root,) = read_roots({"data": "/srv/data"}).values()
     assert root == VolumeRoot("data", Path("/srv/data"), owners=None)
     assert (root.writable, root.create, root.by_owner) == (False, False, False)
 
 
-def test_a_volume_root_takes_all_options_at_once() -> None:
+def test_volume_root_accepts_all_options_together() -> None:
     (root,) = read_roots({"homes": "/srv/homes:rw,create,by-owner,owners=ana+bob,ids=5000-5999"}).values()
     assert root == VolumeRoot(
         "homes", Path("/srv/homes"), writable=True, create=True, by_owner=True,
@@ -37,7 +37,7 @@ def test_a_volume_root_takes_all_options_at_once() -> None:
         "/srv:owner-at", "/srv:owner-at=x", "/srv:owner-at=17", "/srv:owner-at=1,by-owner",
     ],
 )  # fmt: skip
-def test_what_an_operator_cannot_have_meant_is_refused(text: str) -> None:
+def test_invalid_root_specification_is_rejected(text: str) -> None:
     if text == "/srv:":
         return  # no option at all
     with pytest.raises(InvalidConfig, match=r"files\.volumes\.x"):
@@ -45,88 +45,90 @@ def test_what_an_operator_cannot_have_meant_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "A", "a/b", "a" * 33, "-a", "a,b"])
-def test_a_roots_name_is_plain(name: str) -> None:
+def test_invalid_root_name_is_rejected(name: str) -> None:
     with pytest.raises(InvalidConfig):
         read_roots({name: "/srv"})
 
 
-def test_a_writable_root_that_local_users_reach_is_not_offered(tmp_path: Path) -> None:
+def test_writable_root_accessible_to_local_users_is_not_offered(tmp_path: Path) -> None:
     top = Path("/dev/shm") / f"fofoca-{os.getpid()}"
     top.mkdir()
     try:
         top.chmod(0o755)
         nosuid = bool(os.statvfs(top).f_flag & os.ST_NOSUID)
         open_root = VolumeRoot("x", top, writable=True)
-        assert (open_root.obstacle() is None) == nosuid
-        assert VolumeRoot("x", top).obstacle() is None
-        assert VolumeRoot("x", top, writable=True, first_id=5000, last_id=5000).obstacle() is None
+        assert (open_root.unavailable_reason() is None) == nosuid
+        assert VolumeRoot("x", top).unavailable_reason() is None
+        assert VolumeRoot("x", top, writable=True, first_id=5000, last_id=5000).unavailable_reason() is None
         top.chmod(0o700)
-        assert open_root.obstacle() is None
+        assert open_root.unavailable_reason() is None
     finally:
         top.rmdir()
-    assert "no directory" in (VolumeRoot("x", Path("/etc/passwd")).obstacle() or "")
-    assert "No such file" in (VolumeRoot("x", tmp_path / "missing").obstacle() or "")
+    assert "no directory" in (VolumeRoot("x", Path("/etc/passwd")).unavailable_reason() or "")
+    assert "No such file" in (VolumeRoot("x", tmp_path / "missing").unavailable_reason() or "")
 
 
-def opened(root: VolumeRoot, folder: str, owner: str = "ana") -> str:
-    descriptor = open_folder(root, owner, folder)
+def resolve_directory(root: VolumeRoot, directory: str, owner: str = "ana") -> str:
+    descriptor = open_directory(root, owner, directory)
     try:
         return os.readlink(f"/proc/self/fd/{descriptor}")
     finally:
         os.close(descriptor)
 
 
-def test_a_link_inside_a_volume_may_lead_anywhere_inside_it(tmp_path: Path) -> None:
+def test_symlink_within_volume_is_followed(tmp_path: Path) -> None:
     (tmp_path / "a" / "b").mkdir(parents=True)
     (tmp_path / "way").symlink_to("a/b")
     (tmp_path / "a" / "b" / "up").symlink_to("../../a")
-    assert opened(VolumeRoot("x", tmp_path), "way/up/b") == str(tmp_path / "a" / "b")
+    assert resolve_directory(VolumeRoot("x", tmp_path), "way/up/b") == str(tmp_path / "a" / "b")
 
 
 @pytest.mark.parametrize("lure", ["/", "/etc", "..", "../..", "/proc/self/root", "/proc/1/cwd"])
-def test_no_link_leads_out(tmp_path: Path, lure: str) -> None:
+def test_symlink_cannot_escape_volume(tmp_path: Path, lure: str) -> None:
     (tmp_path / "root").mkdir()
     (tmp_path / "root" / "way").symlink_to(lure)
     for create in (False, True):
-        for folder in ("way", "way/etc", "way/new"):
+        for directory in ("way", "way/etc", "way/new"):
             with pytest.raises(VolumeError, match=r"leads out|link where none"):
-                opened(VolumeRoot("x", tmp_path / "root", create=create), folder)
+                resolve_directory(VolumeRoot("x", tmp_path / "root", create=create), directory)
     assert [path.name for path in tmp_path.iterdir()] == ["root"]
 
 
-def test_folders_are_made_where_that_is_allowed(tmp_path: Path) -> None:
+def test_directories_are_created_only_if_allowed(tmp_path: Path) -> None:
     with pytest.raises(VolumeError, match="no such folder"):
-        opened(VolumeRoot("x", tmp_path), "a/b")
-    assert opened(VolumeRoot("x", tmp_path, create=True, by_owner=True), "a/b") == str(tmp_path / "ana" / "a" / "b")
+        resolve_directory(VolumeRoot("x", tmp_path), "a/b")
+    assert resolve_directory(VolumeRoot("x", tmp_path, create=True, by_owner=True), "a/b") == str(
+        tmp_path / "ana" / "a" / "b"
+    )
     assert (tmp_path / "ana" / "a").stat().st_mode & 0o777 == 0o700
     with pytest.raises(VolumeError, match="no such folder"):
-        opened(VolumeRoot("x", tmp_path, by_owner=True), "", owner="bob")
+        resolve_directory(VolumeRoot("x", tmp_path, by_owner=True), "", owner="bob")
 
 
-def test_a_path_says_whose_a_folder_is_where_its_root_says_so(tmp_path: Path) -> None:
+def test_owner_at_restricts_directory_to_user_named_in_path(tmp_path: Path) -> None:
     root = VolumeRoot("x", tmp_path, create=True, owner_at=2)
-    assert opened(root, "pool/ana/home") == str(tmp_path / "pool" / "ana" / "home")
-    assert opened(root, "pool/bob", owner="bob") == str(tmp_path / "pool" / "bob")
+    assert resolve_directory(root, "pool/ana/home") == str(tmp_path / "pool" / "ana" / "home")
+    assert resolve_directory(root, "pool/bob", owner="bob") == str(tmp_path / "pool" / "bob")
     (tmp_path / "pool" / "ana" / "way").symlink_to("../bob")
-    for folder in ("pool/bob/home", "pool/bob/ana", "pool", "", "ana", "pool/ana/way"):
+    for directory in ("pool/bob/home", "pool/bob/ana", "pool", "", "ana", "pool/ana/way"):
         with pytest.raises(VolumeError, match=r"has to be ana|leads out"):
-            opened(root, folder)
+            resolve_directory(root, directory)
 
 
-def test_no_descriptor_is_left_open(tmp_path: Path) -> None:
+def test_no_file_descriptor_is_leaked(tmp_path: Path) -> None:
     (tmp_path / "way").symlink_to("/etc")
     before = len(os.listdir("/proc/self/fd"))
-    for folder in ("way", "missing", "a/b/c"):
+    for directory in ("way", "missing", "a/b/c"):
         for create in (False, True):
             try:
-                opened(VolumeRoot("x", tmp_path, create=create, by_owner=create), folder)
+                resolve_directory(VolumeRoot("x", tmp_path, create=create, by_owner=create), directory)
             except VolumeError:
                 continue
     assert len(os.listdir("/proc/self/fd")) == before
 
 
 @given(st.lists(st.sampled_from(["a", "b", "..", "up", "out", "loop"]), min_size=1, max_size=6))
-def test_whatever_the_folder_it_is_below_the_root_or_refused(
+def test_any_path_resolves_below_root_or_is_rejected(
     tmp_path_factory: pytest.TempPathFactory, words: list[str]
 ) -> None:
     root = tmp_path_factory.mktemp("volume")
@@ -134,7 +136,7 @@ def test_whatever_the_folder_it_is_below_the_root_or_refused(
     for link, target in (("up", "a"), ("a/up", ".."), ("a/out", "../.."), ("out", "/etc"), ("loop", "loop")):
         (root / link).symlink_to(target)
     try:
-        where = opened(VolumeRoot("x", root), "/".join(words))
+        where = resolve_directory(VolumeRoot("x", root), "/".join(words))
     except VolumeError:
         return
     assert where == str(root) or where.startswith(f"{root}/")
@@ -153,7 +155,7 @@ def layers(tmp_path: Path) -> Callable[..., Path]:
     )
 
 
-def test_mount_points_look_like_what_they_lie_over(layers: Callable[..., Path]) -> None:
+def test_mount_points_copy_mode_of_image_directories(layers: Callable[..., Path]) -> None:
     layer = layers("/var/lib/x/y")
     assert (layer / "var/lib/x/y").is_dir()
     assert (layer / "var").stat().st_mode & 0o777 == 0o750
@@ -161,17 +163,15 @@ def test_mount_points_look_like_what_they_lie_over(layers: Callable[..., Path]) 
 
 
 @pytest.mark.parametrize("target", ["/run", "/run/x", "/file", "/file/x"])
-def test_a_link_or_file_of_the_image_is_never_a_mount_point(layers: Callable[..., Path], target: str) -> None:
+def test_symlink_or_file_in_image_cannot_be_mount_point(layers: Callable[..., Path], target: str) -> None:
     with pytest.raises(MountPointError, match="is a link or a file"):
         layers(target)
 
 
-def test_a_file_goes_into_a_folder_of_the_image_beside_the_files_there(
-    layers: Callable[..., Path], tmp_path: Path
-) -> None:
+def test_file_mount_point_is_created_only_if_image_lacks_it(layers: Callable[..., Path], tmp_path: Path) -> None:
     (tmp_path / "image/var/lib/old").write_text("")
-    shown = [(tmp_path / "image/file", target) for target in ("/var/lib/new", "/var/lib/old", "/srv/new")]
-    make_file_points(layers(), [tmp_path / "image"], shown, os.getuid())
+    file_mounts = [(tmp_path / "image/file", target) for target in ("/var/lib/new", "/var/lib/old", "/srv/new")]
+    make_file_points(layers(), [tmp_path / "image"], file_mounts, os.getuid())
     made = {str(path.relative_to(tmp_path / "layer")) for path in (tmp_path / "layer").rglob("*") if path.is_file()}
     assert made == {"var/lib/new", "srv/new"}, "what the image has needs nothing"
     assert (tmp_path / "layer/var").stat().st_mode & 0o777 == 0o750

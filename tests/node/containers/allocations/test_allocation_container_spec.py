@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.base.config.sections import RuntimeSection
-from node.containers.allocations.container_spec import NO_MEMORY, NoCommand, Offered, container_spec, result
+from node.containers.allocations.container_spec import NO_MEMORY, NoCommand, OfferedResources, container_spec, result
 from node.containers.images.config import ImageConfig
 from node.containers.images.stack import ImageStack
 from node.containers.runtime.protocol import Exit
@@ -36,23 +36,23 @@ MIB = 1 << 20
 GREEDY = 128 * MIB
 
 
-def made(settings: RuntimeSection | None = None, stack: ImageStack | None = None, **spec: Any) -> ContainerSpec:
+def make_spec(settings: RuntimeSection | None = None, stack: ImageStack | None = None, **spec: Any) -> ContainerSpec:
     job = JobSpec(name="job", argv=("true",), request=Resources(250, 64 * MIB))
     job = msgspec.structs.replace(job, **spec)
     allocation = Allocation(AllocationId(12001, 3, 2), "n1", "ann", job)
     return container_spec(
-        allocation, settings or RuntimeSection(), node="n2", offered=Offered(4000, 1 << 30),
+        allocation, settings or RuntimeSection(), node="n2", offered=OfferedResources(4000, 1 << 30),
         image=stack or ImageStack((Path("/image"),)),
         user_base=100_000,
     )  # fmt: skip
 
 
-def test_arguments_go_to_the_images_entrypoint_in_place_of_its_cmd() -> None:
+def test_arguments_replace_image_cmd_and_keep_entrypoint() -> None:
     config = ImageConfig(entrypoint=("/entry",), cmd=("serve",), workdir="/srv")
     stack = ImageStack((Path("/image"),), config)
-    assert made(stack=stack, argv=()).argv == ("/entry", "serve")
-    assert made(stack=stack, argv=(), arguments=("-c", "x")).argv == ("/entry", "-c", "x")
-    assert made(stack=stack).argv == ("true",)
+    assert make_spec(stack=stack, argv=()).argv == ("/entry", "serve")
+    assert make_spec(stack=stack, argv=(), arguments=("-c", "x")).argv == ("/entry", "-c", "x")
+    assert make_spec(stack=stack).argv == ("true",)
 
 
 @pytest.mark.parametrize(
@@ -67,59 +67,59 @@ def test_arguments_go_to_the_images_entrypoint_in_place_of_its_cmd() -> None:
         ("/lib/systemd/systemd", "", Life(init=True), (False, "TERM")),
     ],
 )
-def test_systemd_is_known_by_its_name_or_because_the_job_says_so(
+def test_systemd_is_detected_by_name_or_job_setting(
     tmp_path: Path, command: str, init: str, life: Life, expected: tuple[bool, str]
 ) -> None:
     (tmp_path / "sbin").mkdir()
     (tmp_path / "sbin/init").symlink_to(init or "nothing")
-    spec = made(stack=ImageStack((tmp_path,)), argv=(command,), life=life)
+    spec = make_spec(stack=ImageStack((tmp_path,)), argv=(command,), life=life)
     assert (spec.systemd, spec.stop_signal) == expected
 
 
-def test_systemd_below_an_init_is_refused() -> None:
+def test_systemd_combined_with_init_is_rejected() -> None:
     job = JobSpec(name="job", argv=("true",), request=Resources(250, 64 * MIB), life=Life(systemd=True))
     validate(job)
     with pytest.raises(InvalidSpec, match=r"life\.systemd.*an init is process 1"):
         validate(msgspec.structs.replace(job, life=Life(systemd=True, init=True)))
 
 
-def test_a_command_runs_in_the_folder_that_its_job_names() -> None:
+def test_command_runs_in_directory_specified_by_job() -> None:
     stack = ImageStack((Path("/image"),), ImageConfig(workdir="/srv"))
-    assert made(stack=stack).workdir == "/srv"
-    assert made(stack=stack, script=Script(directory="/data")).workdir == "/data"
-    assert made(stack=stack, script=Script(text="#!/bin/sh", directory="/home/ana")).workdir == "/srv"
+    assert make_spec(stack=stack).workdir == "/srv"
+    assert make_spec(stack=stack, script=Script(directory="/data")).workdir == "/data"
+    assert make_spec(stack=stack, script=Script(text="#!/bin/sh", directory="/home/ana")).workdir == "/srv"
 
 
-def test_open_limits_are_the_requested_memory_and_the_nodes_cpu() -> None:
-    spec = made()
+def test_default_limits_are_requested_memory_and_node_cpu() -> None:
+    spec = make_spec()
     assert (spec.memory_bytes, spec.cpu_milli, spec.cpu_limit_milli) == (64 * MIB, 250, 4000)
-    assert made(request=Resources(8000, 64 * MIB)).cpu_limit_milli == 8000
+    assert make_spec(request=Resources(8000, 64 * MIB)).cpu_limit_milli == 8000
 
 
-def test_limits_that_were_asked_for_are_kept() -> None:
-    spec = made(limit=Resources(500, 128 * MIB))
+def test_explicit_limits_are_applied() -> None:
+    spec = make_spec(limit=Resources(500, 128 * MIB))
     assert (spec.memory_bytes, spec.cpu_milli, spec.cpu_limit_milli) == (128 * MIB, 250, 500)
 
 
-def test_a_task_gets_the_nodes_processes_unless_it_asks_for_less() -> None:
-    assert made(RuntimeSection(pids_max=100)).pids_max == 100
-    assert made(RuntimeSection(pids_max=100), pids_max=20).pids_max == 20
+def test_task_gets_node_pid_limit_unless_it_requests_less() -> None:
+    assert make_spec(RuntimeSection(pids_max=100)).pids_max == 100
+    assert make_spec(RuntimeSection(pids_max=100), pids_max=20).pids_max == 20
 
 
-def test_a_user_of_the_host_has_processes_by_cores() -> None:
+def test_host_user_pid_limit_scales_with_cores() -> None:
     ana = HostUser("ana", 1000, 1000)
-    asked = {"user": ana, "request": Resources(2000, 64 * MIB), "pids_max": 1 << 20}
-    assert made(RuntimeSection(pids_max=100), **asked).pids_max == 2 * PIDS_PER_CORE
+    requested = {"user": ana, "request": Resources(2000, 64 * MIB), "pids_max": 1 << 20}
+    assert make_spec(RuntimeSection(pids_max=100), **requested).pids_max == 2 * PIDS_PER_CORE
 
 
-def test_temporary_files_in_memory_leave_half_of_it_to_the_task() -> None:
-    assert made().tmpfs_bytes == 0
-    assert made(RuntimeSection(tmpfs_bytes=64 * MIB)).tmpfs_bytes == 32 * MIB
-    assert made(RuntimeSection(tmpfs_bytes=MIB)).tmpfs_bytes == MIB
+def test_tmpfs_uses_at_most_half_of_task_memory() -> None:
+    assert make_spec().tmpfs_bytes == 0
+    assert make_spec(RuntimeSection(tmpfs_bytes=64 * MIB)).tmpfs_bytes == 32 * MIB
+    assert make_spec(RuntimeSection(tmpfs_bytes=MIB)).tmpfs_bytes == MIB
 
 
-def test_the_environment_is_clean_and_the_users_word_is_the_last() -> None:
-    env = dict(made(env=(("HOME", "/work"), ("A", "b"))).env)
+def test_environment_is_minimal_and_job_variables_take_precedence() -> None:
+    env = dict(make_spec(env=(("HOME", "/work"), ("A", "b"))).env)
     assert env.pop("PATH")
     assert env == {
         "HOME": "/work",
@@ -132,19 +132,19 @@ def test_the_environment_is_clean_and_the_users_word_is_the_last() -> None:
     }
 
 
-def test_every_variable_of_a_task_is_in_the_manual() -> None:
+def test_every_task_variable_is_documented() -> None:
     manual = (Path(__file__).parents[4] / "docs" / "job.md").read_text()
-    told = set(re.findall(r"^\| `([A-Z_]+|container)` \| (?:all|gangs|sites|containers) \|", manual, re.M))
+    documented = set(re.findall(r"^\| `([A-Z_]+|container)` \| (?:all|gangs|sites|containers) \|", manual, re.M))
     sites = set(re.findall(r"FOFOCA_SITE\w*", inspect.getsource(site_builder)))
     sites |= {HOST_VARIABLE, PORT_VARIABLE, APPLICATION_VARIABLE}
-    assert told == dict(made(gang=Gang(nodes=2)).env).keys() | sites | {"container"}
+    assert documented == dict(make_spec(gang=Gang(nodes=2)).env).keys() | sites | {"container"}
 
 
-def test_the_home_of_a_plain_process_is_left_to_its_runtime() -> None:
+def test_home_variable_of_plain_process_is_left_to_runtime() -> None:
     spec = JobSpec(name="job", argv=("true",), request=Resources(250, 64 * MIB))
     allocation = Allocation(AllocationId(12001, 3, 2), "n1", "ann", spec)
     plain = container_spec(
-        allocation, RuntimeSection(), node="n2", offered=Offered(4000, 1 << 30), image=None, user_base=0
+        allocation, RuntimeSection(), node="n2", offered=OfferedResources(4000, 1 << 30), image=None, user_base=0
     )
     assert "HOME" not in dict(plain.env)
 
@@ -152,47 +152,47 @@ def test_the_home_of_a_plain_process_is_left_to_its_runtime() -> None:
 CONFIG = ImageConfig(("/bin/serve",), ("--all",), (("PATH", "/app"), ("HOME", "/h"), ("LANG", "C")), "7:8", "/srv")
 
 
-def test_what_a_job_leaves_open_is_as_its_image_says(tmp_path: Path) -> None:
+def test_image_config_supplies_defaults_for_job(tmp_path: Path) -> None:
     image = ImageStack((tmp_path, tmp_path / "base"), CONFIG)
-    spec = made(stack=image, argv=(), image="web;base", env=(("LANG", "pt"),))
+    spec = make_spec(stack=image, argv=(), image="web;base", env=(("LANG", "pt"),))
     assert spec.argv == ("/bin/serve", "--all")
     assert (spec.workdir, spec.user, spec.rootfs, spec.bases) == ("/srv", (7, 8), tmp_path, (tmp_path / "base",))
     env = dict(spec.env)
     assert (env["PATH"], env["HOME"], env["LANG"], env["FOFOCA_NODE"]) == ("/app", "/h", "pt", "n2")
-    assert made(stack=image, argv=("/bin/other",)).argv == ("/bin/other",)
+    assert make_spec(stack=image, argv=("/bin/other",)).argv == ("/bin/other",)
 
 
-def test_the_images_user_is_in_their_groups(tmp_path: Path) -> None:
+def test_image_user_gets_supplementary_groups(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/passwd").write_text("web:x:7:8::/:")
     (tmp_path / "etc/group").write_text("video:x:44:web")
-    spec = made(stack=ImageStack((tmp_path,), ImageConfig(user="web")))
+    spec = make_spec(stack=ImageStack((tmp_path,), ImageConfig(user="web")))
     assert (spec.user, spec.groups) == ((7, 8), (44,))
-    other = made(stack=ImageStack((tmp_path,), ImageConfig(user="web")), security=Security(user="1000:44"))
+    other = make_spec(stack=ImageStack((tmp_path,), ImageConfig(user="web")), security=Security(user="1000:44"))
     assert (other.user, other.groups) == ((1000, 44), ())
 
 
-def test_a_job_without_any_command_is_told_so() -> None:
+def test_job_without_command_raises_no_command() -> None:
     with pytest.raises(NoCommand, match="image web has none of its own"):
-        made(argv=(), image="web")
+        make_spec(argv=(), image="web")
 
 
-def test_a_container_is_called_as_its_allocation() -> None:
-    assert (made().name, made().hostname) == ("12001.3.2", "job12001-3")
-    assert made(networking=Networking(hostname="b-u-shimoo-1")).hostname == "b-u-shimoo-1"
+def test_container_is_named_after_allocation() -> None:
+    assert (make_spec().name, make_spec().hostname) == ("12001.3.2", "job12001-3")
+    assert make_spec(networking=Networking(hostname="b-u-shimoo-1")).hostname == "b-u-shimoo-1"
 
 
 amounts = st.builds(Resources, st.integers(1, 10_000), st.integers(MIB, 1 << 40))
 
 
 @given(amounts, st.booleans(), st.integers(1, 10_000))
-def test_whatever_a_home_takes_makes_a_container(request_: Resources, limited: bool, pids_max: int) -> None:
+def test_every_valid_job_yields_valid_container_spec(request_: Resources, limited: bool, pids_max: int) -> None:
     job = JobSpec(name="job", argv=("true",), request=request_, pids_max=pids_max)
     if limited:
         job = msgspec.structs.replace(job, limit=request_)
     validate(job)
     fields = {"request": job.request, "limit": job.limit, "pids_max": pids_max}
-    spec = made(**fields)
+    spec = make_spec(**fields)
     assert 0 < spec.memory_bytes <= max(job.limit.memory_bytes, job.request.memory_bytes)
     assert spec.cpu_limit_milli is not None
     assert spec.cpu_limit_milli >= 10
@@ -211,6 +211,6 @@ def test_whatever_a_home_takes_makes_a_container(request_: Resources, limited: b
         (Exit(error="it never ran"), Result(error="it never ran")),
     ],
 )  # fmt: skip
-def test_an_exit_becomes_the_same_result(ending: Exit, expected: Result) -> None:
+def test_exit_is_converted_to_matching_result(ending: Exit, expected: Result) -> None:
     job = JobSpec(name="job", argv=("true",), request=Resources(10, 64 * MIB), limit=Resources(0, 256 * MIB))
     assert result(ending, job) == expected

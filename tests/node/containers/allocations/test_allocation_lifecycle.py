@@ -12,12 +12,12 @@ import trio
 
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.devices import device_instances
-from node.containers.allocations.faults import is_nodes_fault
+from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.runner import REMOVE_RETRY_S
-from node.containers.images.errors import ImageInUse, ImageOutOfReach
+from node.containers.images.errors import ImageInUse, ImageUnreachable
 from node.containers.images.exchange import ImageExchange
 from node.containers.network import repair
-from node.containers.network.bridges import NothingFree
+from node.containers.network.bridges import PoolExhausted
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.spec import ContainerSpec
@@ -29,88 +29,92 @@ from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.spec.service import ServiceMember
 from scheduler.model.task import Allocation, AllocationId
-from tests.node.conftest import MINE, Disk
+from tests.node.conftest import ALLOCATION_ID, Disk
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 
 
-async def test_a_container_is_set_up_runs_ends_and_is_removed_with_its_output_kept(
+async def test_container_runs_once_and_output_survives_removal(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("write", "hello"))
-    hands.start(disk.allocation("write", "hello"))
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("write", "hello"))
+    runner.start(disk.allocation("write", "hello"))
     await trio.sleep(20)
-    assert disk.started == [MINE]
+    assert disk.started == [ALLOCATION_ID]
     assert disk.ended().result.success
     assert disk.addresses == 1
-    hands.remove(MINE)
-    hands.remove(MINE)
+    runner.remove(ALLOCATION_ID)
+    runner.remove(ALLOCATION_ID)
     await trio.sleep(20)
-    assert disk.containers.log == [("prepare", str(MINE)), ("start", str(MINE)), ("remove", str(MINE))]
+    assert disk.containers.log == [
+        ("prepare", str(ALLOCATION_ID)),
+        ("start", str(ALLOCATION_ID)),
+        ("remove", str(ALLOCATION_ID)),
+    ]
     assert disk.containers.containers == {}
     assert disk.addresses == 0
-    assert await hands.logs.read(MINE, "stdout", 0, 100) == (LogChunk(0, b"hello\n", 6), True)
+    assert await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100) == (LogChunk(0, b"hello\n", 6), True)
 
 
 @pytest.mark.parametrize("second", [("write", "second"), ("exit", "0")])
-async def test_what_a_former_container_of_the_same_attempt_wrote_is_not_shown_as_the_next_ones(
+async def test_repeated_attempt_does_not_show_previous_container_output(
     second: tuple[str, ...], disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     """Its home was restored from a backup, and makes the attempt anew."""
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     for argv in (("write", "first"), second):
-        hands.start(disk.allocation(*argv))
+        runner.start(disk.allocation(*argv))
         await trio.sleep(20)
-        hands.remove(MINE)
+        runner.remove(ALLOCATION_ID)
         await trio.sleep(20)
     written = b"second\n" if "write" in second else b""
-    assert (await hands.logs.read(MINE, "stdout", 0, 100))[0].data == written
+    assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == written
 
 
-async def test_former_output_is_not_shown_for_a_container_that_could_not_be_set_up(
+async def test_failed_setup_does_not_show_previous_container_output(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     for digest in (disk.digest, "sha256:" + "0" * 64):
         disk.digest = digest
-        hands.start(disk.allocation("write", "first"))
+        runner.start(disk.allocation("write", "first"))
         await trio.sleep(200)
-        hands.remove(MINE)
+        runner.remove(ALLOCATION_ID)
         await trio.sleep(20)
-    assert (await hands.logs.read(MINE, "stdout", 0, 100))[0].data == b""
+    assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == b""
 
 
-async def test_a_container_gets_its_owners_ids_an_address_and_the_images_root(
+async def test_container_gets_owner_uid_range_address_and_image_rootfs(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("sleep", "100"))
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("sleep", "100"))
     await trio.sleep(20)
-    spec = disk.containers.containers[str(MINE)].spec
+    spec = disk.containers.containers[str(ALLOCATION_ID)].spec
     assert spec.user_base == 100_000
     assert spec.rootfs == disk.store.rootfs(disk.digest)
     assert spec.network is not None
     assert spec.network.address == "10.9.9.2/29"
 
 
-async def test_an_image_is_kept_as_long_as_its_container(
+async def test_image_cannot_be_removed_while_container_exists(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("exit", "0"))
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("exit", "0"))
     await trio.sleep(20)
     with pytest.raises(ImageInUse):
         await disk.store.remove("busybox")
-    hands.remove(MINE)
+    runner.remove(ALLOCATION_ID)
     await trio.sleep(20)
     await disk.store.remove("busybox")
 
 
-async def test_a_missing_image_fails_the_attempt_in_words(
+async def test_missing_image_fails_attempt_with_explanation(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     disk.digest = "sha256:" + "0" * 64
-    disk.agent(nursery).start(disk.allocation("exit", "0"))
+    disk.create_runner(nursery).start(disk.allocation("exit", "0"))
     await trio.sleep(20)
     result = disk.ended().result
     assert "no node that answers has it" in (result.error or "")
@@ -118,12 +122,12 @@ async def test_a_missing_image_fails_the_attempt_in_words(
 
 
 @pytest.mark.parametrize("there", [True, False])
-async def test_a_container_that_can_not_start_is_to_blame_only_where_its_hosts_network_is_whole(
+async def test_start_failure_is_blamed_on_job_only_if_host_network_is_intact(
     there: bool, disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repair, "table_number", lambda *_: int(there))
+    monkeypatch.setattr(repair, "table_handle", lambda *_: int(there))
     monkeypatch.setattr(repair, "_missing", lambda _: "")
-    disk.agent(nursery).start(disk.allocation("missing"))
+    disk.create_runner(nursery).start(disk.allocation("missing"))
     await trio.sleep(20)
     result = disk.ended().result
     assert (result.unfit, "cannot run missing" in result.error) == (not there, there)
@@ -132,161 +136,168 @@ async def test_a_container_that_can_not_start_is_to_blame_only_where_its_hosts_n
 @pytest.mark.parametrize(
     ("argv", "lasts"), [(("late", "9"), False), (("sleep", "1.5"), False), (("sleep", "9"), True)], ids=str
 )
-async def test_an_instance_without_a_check_is_starting_until_its_command_is_seen_to_last(
+async def test_instance_without_health_check_is_starting_until_command_stays_up(
     argv: tuple[str, ...], lasts: bool, disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     allocation = disk.allocation(*argv)
     spec = msgspec.structs.replace(allocation.spec, service=ServiceMember("web", 1, 1))
-    disk.agent(nursery).start(msgspec.structs.replace(allocation, spec=spec))
+    disk.create_runner(nursery).start(msgspec.structs.replace(allocation, spec=spec))
     await trio.sleep(20)
-    assert disk.told == [Condition(health=HealthState.STARTING), *[NO_CONDITION] * lasts]
+    assert disk.conditions == [Condition(health=HealthState.STARTING), *[NO_CONDITION] * lasts]
 
 
-class Slowly(ImageExchange):
+class SlowImageExchange(ImageExchange):
     """Has an image after ten seconds, and says how far it is."""
 
     def has(self, images: Sequence[str]) -> bool:
         return False
 
     async def acquire(self, images: Sequence[str], user: str) -> tuple[str, ...]:
-        self.began_s = trio.current_time()
+        self.started_s = trio.current_time()
         await trio.sleep(10)
         return await super().acquire(images, user)
 
     def fetch_progress(self, digest: str, name: str) -> str:
-        return f"fetching image {name}: {10 * (trio.current_time() - self.began_s):.0f} %"
+        return f"fetching image {name}: {10 * (trio.current_time() - self.started_s):.0f} %"
 
 
-async def test_while_an_image_is_fetched_the_task_says_so_once_a_second_at_most(
+async def test_image_fetch_progress_is_reported_at_most_once_per_second(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery, exchange=Slowly)
+    runner = disk.create_runner(nursery, exchange=SlowImageExchange)
     allocation = disk.allocation("sleep", "100")
-    hands.start(msgspec.structs.replace(allocation, spec=msgspec.structs.replace(allocation.spec, image="debian:12")))
+    runner.start(msgspec.structs.replace(allocation, spec=msgspec.structs.replace(allocation.spec, image="debian:12")))
     await trio.sleep(5.5)
-    assert [each.doing for each in disk.told] == [f"fetching image debian:12: {n}0 %" for n in range(1, 6)]
+    assert [each.activity for each in disk.conditions] == [f"fetching image debian:12: {n}0 %" for n in range(1, 6)]
     await trio.sleep(20)
-    assert disk.told[-1] == NO_CONDITION
-    assert disk.started == [MINE]
-    assert len(disk.told) <= 11
+    assert disk.conditions[-1] == NO_CONDITION
+    assert disk.started == [ALLOCATION_ID]
+    assert len(disk.conditions) <= 11
 
 
-async def test_a_frozen_container_is_told_also_by_the_next_agent(disk: Disk, autojump_clock: trio.abc.Clock) -> None:
+async def test_frozen_condition_is_reported_again_after_agent_restart(
+    disk: Disk, autojump_clock: trio.abc.Clock
+) -> None:
     held = disk.allocation("sleep", "1000")
     async with trio.open_nursery() as first:
-        hands = disk.agent(first)
-        hands.start(held)
+        runner = disk.create_runner(first)
+        runner.start(held)
         await trio.sleep(5)
-        await disk.runtime.freeze(str(MINE))
-        hands.conditions.set_frozen(str(MINE), True)
-        assert disk.told == [Condition(frozen=True)]
+        await disk.runtime.freeze(str(ALLOCATION_ID))
+        runner.conditions.set_frozen(str(ALLOCATION_ID), True)
+        assert disk.conditions == [Condition(frozen=True)]
         first.cancel_scope.cancel()
     disk.events.clear()
     async with trio.open_nursery() as second:
-        hands = disk.agent(second)
-        await hands.recover([held])
+        runner = disk.create_runner(second)
+        await runner.recover([held])
         await trio.sleep(5)
-        assert disk.told == [Condition(frozen=True)]
+        assert disk.conditions == [Condition(frozen=True)]
         second.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 5.0])
-async def test_a_stop_at_any_moment_ends_it_once(
+async def test_stop_at_any_time_reports_exactly_one_exit(
     after_s: float, disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("sleep", "1000"))
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("sleep", "1000"))
     await trio.sleep(after_s)
-    hands.stop(MINE, 1.0, "cancelled")
-    hands.stop(MINE, 1.0, "cancelled")
+    runner.stop(ALLOCATION_ID, 1.0, "cancelled")
+    runner.stop(ALLOCATION_ID, 1.0, "cancelled")
     await trio.sleep(20)
     result = disk.ended().result
     assert result.exit_code == 143 or "stopped before it was started" in (result.error or "")
-    assert str(MINE) not in disk.containers.containers or disk.containers.containers[str(MINE)].exit is not None
+    assert (
+        str(ALLOCATION_ID) not in disk.containers.containers
+        or disk.containers.containers[str(ALLOCATION_ID)].exit is not None
+    )
 
 
-async def test_a_stop_of_nothing_is_answered_at_once(disk: Disk, nursery: trio.Nursery) -> None:
-    disk.agent(nursery).stop(MINE, 1.0, "outdated")
+async def test_stopping_unknown_container_reports_exit_immediately(disk: Disk, nursery: trio.Nursery) -> None:
+    disk.create_runner(nursery).stop(ALLOCATION_ID, 1.0, "outdated")
     assert "no container" in (disk.ended().result.error or "")
 
 
-async def test_a_restarted_agent_takes_over_what_runs_and_reports_what_ended(
+async def test_restarted_agent_adopts_running_containers_and_reports_exited_ones(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
-    ended, lasting = task(1), task(2)
-    held = [disk.allocation("sleep", "10", "7", id=ended), disk.allocation("sleep", "100", id=lasting)]
+    ended, long_running = task(1), task(2)
+    held = [disk.allocation("sleep", "10", "7", id=ended), disk.allocation("sleep", "100", id=long_running)]
     async with trio.open_nursery() as first:
-        hands = disk.agent(first)
+        runner = disk.create_runner(first)
         for allocation in held:
-            hands.start(allocation)
+            runner.start(allocation)
         await trio.sleep(5)
         first.cancel_scope.cancel()  # kill -9 looks the same to containers
     await trio.sleep(20)
     disk.events.clear()
     async with trio.open_nursery() as second:
-        await disk.agent(second).recover(held)
+        await disk.create_runner(second).recover(held)
         await trio.sleep(5)
         assert disk.ended(ended).result.exit_code == 7
-        assert disk.started == [lasting]
+        assert disk.started == [long_running]
         with pytest.raises(ImageInUse):
             await disk.store.remove("busybox")
         await trio.sleep(200)
-        assert disk.ended(lasting).result.success
+        assert disk.ended(long_running).result.success
     assert [step for step, _ in disk.containers.log].count("start") == 2
 
 
-async def test_what_never_ran_is_set_up_anew_after_a_restart(disk: Disk, autojump_clock: trio.abc.Clock) -> None:
+async def test_unstarted_container_is_set_up_again_after_agent_restart(
+    disk: Disk, autojump_clock: trio.abc.Clock
+) -> None:
     held = [disk.allocation("exit", "0")]
     async with trio.open_nursery() as first:
-        disk.agent(first).start(held[0])
+        disk.create_runner(first).start(held[0])
         while not disk.containers.containers:
             await trio.sleep(0.01)
         first.cancel_scope.cancel()
     assert disk.started == []
     async with trio.open_nursery() as second:
-        await disk.agent(second).recover(held)
+        await disk.create_runner(second).recover(held)
         await trio.sleep(20)
-    assert disk.started == [MINE]
+    assert disk.started == [ALLOCATION_ID]
     assert disk.ended().result.success
 
 
-async def test_after_a_restart_of_the_host_nothing_is_run_of_which_nobody_knows_whether_it_ran(
+async def test_allocation_that_may_have_run_is_not_started_after_host_reboot(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
     unseen, ended = task(1), task(2)
     held = [disk.allocation("exit", "0", id=unseen), disk.allocation("sleep", "1", "7", id=ended)]
     async with trio.open_nursery() as first:
-        disk.agent(first).start(held[1])
+        disk.create_runner(first).start(held[1])
         await trio.sleep(5)
         first.cancel_scope.cancel()
     disk.events.clear()
     async with trio.open_nursery() as second:
-        hands = disk.agent(second)
-        await hands.recover(held, restarted=True)
+        runner = disk.create_runner(second)
+        await runner.recover(held, restarted=True)
         await trio.sleep(20)
         assert disk.started == []
         assert disk.ended(unseen).result.error == "the host was restarted"
         assert disk.ended(ended).result.exit_code == 7
         for id_ in (unseen, ended):
-            hands.remove(id_)
+            runner.remove(id_)
         await trio.sleep(20)
         assert disk.containers.containers == {}
         assert disk.addresses == 0
 
 
-def single(disk: Disk, *argv: str) -> Allocation:
+def single_allocation(disk: Disk, *argv: str) -> Allocation:
     allocation = disk.allocation(*argv)
     spec = msgspec.structs.replace(allocation.spec, on_lost=OnLost.SINGLE)
     return msgspec.structs.replace(allocation, spec=spec)
 
 
-async def test_a_lease_that_is_not_renewed_ends_the_container_and_one_that_is_does_not(
+async def test_container_stops_only_when_lease_is_not_renewed(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(single(disk, "sleep", "1000"), trio.current_time() + 10)
+    runner = disk.create_runner(nursery)
+    runner.start(single_allocation(disk, "sleep", "1000"), trio.current_time() + 10)
     await trio.sleep(8)
-    hands.renew(MINE, trio.current_time() + 10)
+    runner.renew(ALLOCATION_ID, trio.current_time() + 10)
     await trio.sleep(8)
     assert not [event for event in disk.events if isinstance(event, ContainerEnded)]
     await trio.sleep(8)
@@ -294,85 +305,85 @@ async def test_a_lease_that_is_not_renewed_ends_the_container_and_one_that_is_do
     assert (result.exit_code, result.error) == (None, "its lease passed without an answer from its home")
 
 
-async def test_a_lease_that_comes_when_a_container_has_just_ended_starts_it_no_second_time(
+async def test_lease_arriving_after_exit_does_not_restart_container(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     """A new agent has every lease anew, and may not have told its scheduler of the end by then."""
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("write", "hello"), trio.current_time() + 60)
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("write", "hello"), trio.current_time() + 60)
     await trio.sleep(20)
-    hands.start(disk.allocation("write", "hello"), trio.current_time() + 60)
+    runner.start(disk.allocation("write", "hello"), trio.current_time() + 60)
     await trio.sleep(20)
     assert disk.ended().result.success
-    assert disk.started == [MINE]
+    assert disk.started == [ALLOCATION_ID]
 
 
-async def test_what_may_run_under_a_lease_only_does_not_start_where_that_can_not_be_written(
+async def test_leased_container_does_not_start_if_lease_cannot_be_written(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     monkeypatch.setattr(disk.runtime, "set_lease", full)
-    hands.start(disk.allocation("sleep", "5"), lease_until_s=trio.current_time() + 60)
+    runner.start(disk.allocation("sleep", "5"), lease_until_s=trio.current_time() + 60)
     await trio.sleep(10)
     assert disk.started == []
     assert disk.ended().result.unfit, "another node may have room"
 
 
-async def test_what_may_run_under_a_lease_only_is_not_set_up_anew_after_a_restart(
+async def test_leased_container_waits_for_new_lease_after_agent_restart(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    await hands.recover([single(disk, "exit", "0")])
+    runner = disk.create_runner(nursery)
+    await runner.recover([single_allocation(disk, "exit", "0")])
     await trio.sleep(20)
     assert disk.events == []
-    hands.start(single(disk, "exit", "0"), trio.current_time() + 10)
+    runner.start(single_allocation(disk, "exit", "0"), trio.current_time() + 10)
     await trio.sleep(20)
-    assert disk.started == [MINE]
+    assert disk.started == [ALLOCATION_ID]
 
 
-async def test_a_container_that_nobody_holds_is_removed_and_its_output_kept(
+async def test_orphaned_container_is_removed_and_its_output_retained(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
     async with trio.open_nursery() as first:
-        disk.agent(first).start(disk.allocation("write", "farewell"))
+        disk.create_runner(first).start(disk.allocation("write", "farewell"))
         await trio.sleep(5)
         first.cancel_scope.cancel()
     disk.events.clear()
     async with trio.open_nursery() as second:
-        hands = disk.agent(second)
-        await hands.recover([])
+        runner = disk.create_runner(second)
+        await runner.recover([])
         await trio.sleep(20)
         assert disk.containers.containers == {}
         assert disk.addresses == 0
-        assert (await hands.logs.read(MINE, "stdout", 0, 100))[0].data == b"farewell\n"
+        assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == b"farewell\n"
     assert disk.events == []
 
 
-async def test_an_address_of_a_container_long_gone_is_free_after_a_restart(
+async def test_stale_address_is_released_after_agent_restart(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     disk.network().attach(disk.allocation("exit", "0", id=AllocationId(1, 0, 1)), 100_000)
-    await disk.agent(nursery).recover([])
+    await disk.create_runner(nursery).recover([])
     assert disk.addresses == 0
 
 
-async def test_without_a_free_address_the_attempt_fails_and_the_agent_goes_on(
+async def test_address_exhaustion_fails_attempt_but_not_agent(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     ids = [task(index) for index in range(6)]
     for id_ in ids:
-        hands.start(disk.allocation("sleep", "1000", id=id_))
+        runner.start(disk.allocation("sleep", "1000", id=id_))
     await trio.sleep(20)
     assert len(disk.started) == 5
     (failed,) = [event for event in disk.events if isinstance(event, ContainerEnded)]
     assert "no address is free" in (failed.result.error or "")
 
 
-class Trouble(FakeRuntime):
+class FaultyRuntime(FakeRuntime):
     """Has a bug in `start`, a full disk in `stop`, and fails to remove twice."""
 
     removals = 0
@@ -394,26 +405,26 @@ class Trouble(FakeRuntime):
         await super().remove(name)
 
 
-async def test_what_goes_wrong_with_one_container_stays_with_it(
+async def test_runtime_error_affects_only_its_own_container(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery, Trouble)
-    hands.start(disk.allocation("bug", id=task(1)))
-    hands.start(disk.allocation("sleep", "60"))
+    runner = disk.create_runner(nursery, FaultyRuntime)
+    runner.start(disk.allocation("bug", id=task(1)))
+    runner.start(disk.allocation("sleep", "60"))
     await trio.sleep(10)
-    hands.stop(MINE, 1.0, "cancelled")
+    runner.stop(ALLOCATION_ID, 1.0, "cancelled")
     await trio.sleep(100)
     assert "KeyError" in (disk.ended(task(1)).result.error or "")
     assert disk.ended().result.success, "the stop failed, and so it ran to its end"
 
 
-async def test_a_removal_that_fails_is_tried_until_it_works_and_holds_address_and_image(
+async def test_failed_removal_is_retried_and_retains_address_and_image(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery, Trouble)
-    hands.start(disk.allocation("exit", "0"))
+    runner = disk.create_runner(nursery, FaultyRuntime)
+    runner.start(disk.allocation("exit", "0"))
     await trio.sleep(20)
-    hands.remove(MINE)
+    runner.remove(ALLOCATION_ID)
     await trio.sleep(REMOVE_RETRY_S)
     assert disk.addresses == 1
     with pytest.raises(ImageInUse):
@@ -424,44 +435,44 @@ async def test_a_removal_that_fails_is_tried_until_it_works_and_holds_address_an
     await disk.store.remove("busybox")
 
 
-async def test_a_set_up_that_hangs_is_given_up_and_leaves_nothing_that_could_start_later(
+async def test_hanging_setup_times_out_and_leaves_no_container(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    def patient(host: FakeHost) -> FakeRuntime:
-        runtime = Trouble(host)
+    def runtime_with_working_removal(host: FakeHost) -> FakeRuntime:
+        runtime = FaultyRuntime(host)
         runtime.removals = 2
         return runtime
 
-    hands = disk.agent(nursery, patient, replace(RuntimeSettings(), start_timeout_s=5.0))
-    hands.start(disk.allocation("hang"))
+    runner = disk.create_runner(nursery, runtime_with_working_removal, replace(RuntimeSettings(), start_timeout_s=5.0))
+    runner.start(disk.allocation("hang"))
     await trio.sleep(30)
     assert "took longer than 5 s" in (disk.ended().result.error or "")
     assert disk.containers.containers == {}
 
 
-async def test_what_a_task_has_for_itself_is_the_next_ones_as_soon_as_it_has_ended(
+async def test_exclusive_resources_are_released_as_soon_as_task_exits(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
     """Its home hears of that, places the next one, and only then has what is left of it removed."""
-    hands = disk.agent(nursery)
-    for id_ in (MINE, AllocationId(1001, 1, 1)):
+    runner = disk.create_runner(nursery)
+    for id_ in (ALLOCATION_ID, AllocationId(1001, 1, 1)):
         made = disk.allocation("exit", "0", id=id_)
-        own = Networking(publish=(Publish(80, 30_080),), mac="02:00:00:00:00:05")
-        spec = msgspec.structs.replace(made.spec, limits=Limits(exclusive_cores=7), networking=own)
-        hands.start(msgspec.structs.replace(made, spec=spec))
+        networking = Networking(publish=(Publish(80, 30_080),), mac="02:00:00:00:00:05")
+        spec = msgspec.structs.replace(made.spec, limits=Limits(exclusive_cores=7), networking=networking)
+        runner.start(msgspec.structs.replace(made, spec=spec))
         await trio.sleep(20)
         assert disk.ended(id_).result.success
 
 
-async def test_a_task_has_devices_of_its_own_until_it_has_ended(
+async def test_task_has_exclusive_devices_until_it_exits(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     ids = [task(index) for index in range(3)]
     for id in ids:
         one = disk.allocation("sleep", "5", id=id)
         request = Resources(250, 64 << 20, (("gpu", 1),))
-        hands.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
+        runner.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
         await trio.sleep(2)
     specs = [disk.containers.containers[str(id)].spec for id in ids[:2]]
     assert [[(str(each.path), each.open) for each in spec.limits.devices] for spec in specs] == [
@@ -473,7 +484,7 @@ async def test_a_task_has_devices_of_its_own_until_it_has_ended(
     assert disk.ended(ids[2]).result.unfit, "another node may have one"
     await trio.sleep(10)
     last = disk.allocation("sleep", "5", id=task(3))
-    hands.start(
+    runner.start(
         msgspec.structs.replace(
             last, spec=msgspec.structs.replace(last.spec, request=Resources(250, 64 << 20, (("gpu", 2),)))
         )
@@ -482,52 +493,52 @@ async def test_a_task_has_devices_of_its_own_until_it_has_ended(
     assert dict(disk.containers.containers[str(task(3))].spec.env)["FOFOCA_GPU"] == "0,1"
 
 
-async def test_a_task_with_a_device_ends_on_a_full_disk_like_any_other(
+async def test_task_with_device_finishes_normally_on_full_disk(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    hands = disk.agent(nursery)
+    runner = disk.create_runner(nursery)
     one = disk.allocation("sleep", "5")
     request = Resources(250, 64 << 20, (("gpu", 1),))
-    hands.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
+    runner.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
     await trio.sleep(2)
     monkeypatch.setattr(device_instances, "write_durably", full)
     await trio.sleep(10)
     assert disk.ended().result.success
-    hands.remove(MINE)
+    runner.remove(ALLOCATION_ID)
     await trio.sleep(10)
     assert disk.addresses == 0
 
 
-async def test_a_reader_who_waits_gets_the_end_of_the_output(
+async def test_waiting_log_reader_returns_when_output_ends(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    hands = disk.agent(nursery)
-    hands.start(disk.allocation("sleep", "5"))
+    runner = disk.create_runner(nursery)
+    runner.start(disk.allocation("sleep", "5"))
     await trio.sleep(3)
-    asked_s = trio.current_time()
-    assert await hands.logs.read(MINE, "stdout", 0, 100, wait_s=60) == (LogChunk(0, b"", 0), True)
-    assert trio.current_time() - asked_s < 10
+    requested_s = trio.current_time()
+    assert await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100, wait_s=60) == (LogChunk(0, b"", 0), True)
+    assert trio.current_time() - requested_s < 10
 
 
 def task(index: int) -> AllocationId:
-    return AllocationId(MINE.job, index, MINE.attempt)
+    return AllocationId(ALLOCATION_ID.job, index, ALLOCATION_ID.attempt)
 
 
 @pytest.mark.parametrize(
     ("error", "unfit"),
     [
-        (ImageOutOfReach("busybox"), True),
-        (NothingFree("port 8080/tcp of the node is taken by another task"), True),
+        (ImageUnreachable("busybox"), True),
+        (PoolExhausted("port 8080/tcp of the node is taken by another task"), True),
         (OSError(errno.EROFS, "Read-only file system"), True),
         (ContainerError("no"), False),
         (OSError(errno.ENOENT, "No such file"), False),
     ],
 )
-def test_what_a_node_lacks_for_now_is_no_fault_of_the_jobs(error: Exception, unfit: bool) -> None:
-    assert is_nodes_fault(error) is unfit
+def test_temporary_node_shortage_is_not_blamed_on_job(error: Exception, unfit: bool) -> None:
+    assert is_node_fault(error) is unfit
     wrapped = ContainerError("its set-up failed")
     wrapped.__cause__ = error
-    assert is_nodes_fault(wrapped) is unfit
+    assert is_node_fault(wrapped) is unfit

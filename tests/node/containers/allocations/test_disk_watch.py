@@ -23,7 +23,7 @@ class Disk:
     def __init__(self) -> None:
         self.free_bytes, self.free_files = 50 << 30, 900_000
 
-    def __call__(self, folder: Path) -> os.statvfs_result:
+    def __call__(self, directory: Path) -> os.statvfs_result:
         return SimpleNamespace(  # type: ignore[return-value]
             f_frsize=4096,
             f_blocks=(100 << 30) // 4096,
@@ -33,27 +33,31 @@ class Disk:
         )
 
 
-async def test_what_containers_have_is_measured_while_little_is_free(tmp_path: Path) -> None:
-    runtime, disk, told = ProcessRuntime(tmp_path, (sys.executable,)), Disk(), []
+async def test_container_disk_usage_is_measured_only_when_space_is_low(tmp_path: Path) -> None:
+    runtime, disk, measurements = ProcessRuntime(tmp_path, (sys.executable,)), Disk(), []
     for name in ("1001.0.1", ".2001.3.1.removed", ".spare.1", "kept.5001.0.1"):
         (tmp_path / "containers" / name / "fs").mkdir(parents=True)
         (tmp_path / "containers" / name / "fs" / "fill").write_bytes(b"x" * 3 * MIB)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk).run, told.append)
+        nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk).run, measurements.append)
         await trio.sleep(1.2)
-        assert told == []
+        assert measurements == []
         disk.free_bytes = 512 * MIB
         with trio.fail_after(60):
-            while not told:
+            while not measurements:
                 await trio.sleep(0.05)
-        assert (told[0].free, told[0].least, told[0].of_files) == (512 * MIB, 1 << 30, False)
-        sizes = dict(told[0].tasks)
+        assert (measurements[0].free, measurements[0].minimum, measurements[0].counts_files) == (
+            512 * MIB,
+            1 << 30,
+            False,
+        )
+        sizes = dict(measurements[0].tasks)
         assert sizes.keys() == {AllocationId(1001, 0, 1), AllocationId(2001, 3, 1)}
         assert all(3 * MIB <= size < 4 * MIB for size in sizes.values())
         disk.free_bytes, disk.free_files = 50 << 30, LOW_FILES - 1
         with trio.fail_after(60):
-            while not told[-1].of_files:
+            while not measurements[-1].counts_files:
                 await trio.sleep(0.05)
-        files = DiskMeasured(LOW_FILES - 1, LOW_FILES, tuple((id_, 3) for id_ in sizes), of_files=True)
-        assert sorted(told[-1].tasks) == sorted(files.tasks)
+        files = DiskMeasured(LOW_FILES - 1, LOW_FILES, tuple((id_, 3) for id_ in sizes), counts_files=True)
+        assert sorted(measurements[-1].tasks) == sorted(files.tasks)
         nursery.cancel_scope.cancel()

@@ -12,7 +12,7 @@ from scheduler.model.actions import FreezeContainer, ThawContainer
 from scheduler.model.events import ContainerFrozen, ContainerThawed, Event
 from scheduler.model.task import AllocationId
 
-MINE = AllocationId(7001, 0, 1)
+ALLOCATION_ID = AllocationId(7001, 0, 1)
 
 
 class Containers:
@@ -28,15 +28,15 @@ class Containers:
         return self.frozen
 
     async def freeze(self, name: str) -> None:
-        await self._order("freeze", name, True)
+        await self._transition("freeze", name, True)
 
     async def thaw(self, name: str) -> None:
-        await self._order("thaw", name, False)
+        await self._transition("thaw", name, False)
 
-    async def _order(self, what: str, name: str, frozen: bool) -> None:
-        self.log.append(f"{what} begins")
+    async def _transition(self, operation: str, name: str, frozen: bool) -> None:
+        self.log.append(f"{operation} begins")
         await trio.sleep(1)
-        self.log.append(f"{what} ends")
+        self.log.append(f"{operation} ends")
         if not self.known:
             raise UnknownContainerError(name)
         if self.fails:
@@ -49,13 +49,13 @@ class Bench:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.containers = Containers()
         self.events: list[Event] = []
-        self.live = {MINE}
-        self.told: list[bool] = []
+        self.live = {ALLOCATION_ID}
+        self.frozen_updates: list[bool] = []
         self.freezer = Freezer(
             self.containers,  # type: ignore[arg-type]
             self.events.append,
             self.live.__contains__,
-            lambda _, frozen: self.told.append(frozen),
+            lambda _, frozen: self.frozen_updates.append(frozen),
             nursery,
         )
 
@@ -65,82 +65,82 @@ def bench(nursery: trio.Nursery) -> Bench:
     return Bench(nursery)
 
 
-async def test_preemption_freezes_and_thaws_and_is_told_when_it_is_so(
+async def test_preemption_freeze_and_thaw_are_reported_on_completion(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench.freezer.perform(FreezeContainer(MINE, 9))
+    bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9))
     await trio.sleep(0.5)
     assert bench.events == []
     await trio.sleep(1)
-    bench.freezer.perform(ThawContainer(MINE))
+    bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(2)
-    assert bench.events == [ContainerFrozen(MINE), ContainerThawed(MINE)]
-    assert bench.told == [True, False]
+    assert bench.events == [ContainerFrozen(ALLOCATION_ID), ContainerThawed(ALLOCATION_ID)]
+    assert bench.frozen_updates == [True, False]
 
 
-async def test_an_owner_can_not_thaw_or_freeze_what_preemption_froze(
+async def test_owner_cannot_thaw_or_freeze_container_frozen_by_preemption(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench.freezer.perform(FreezeContainer(MINE, 9))
+    bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9))
     await trio.sleep(0.5)
     for frozen in (False, True):
         with pytest.raises(CallerError, match="was frozen for job 9 by preemption"):
-            await bench.freezer.set_frozen(str(MINE), frozen)
-    bench.freezer.perform(ThawContainer(MINE))
+            await bench.freezer.set_frozen(str(ALLOCATION_ID), frozen)
+    bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(2)
-    await bench.freezer.set_frozen(str(MINE), True)
+    await bench.freezer.set_frozen(str(ALLOCATION_ID), True)
     assert bench.containers.frozen
 
 
-async def test_an_owner_can_not_thaw_what_preemption_froze_after_a_restart_either(
+async def test_owner_cannot_thaw_preempted_container_after_agent_restart(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
     bench.containers.frozen = True
-    bench.freezer.recover({MINE: 9})
+    bench.freezer.recover({ALLOCATION_ID: 9})
     with pytest.raises(CallerError, match="job 9"):
-        await bench.freezer.set_frozen(str(MINE), False)
-    bench.freezer.perform(FreezeContainer(MINE, 9, again=True))
+        await bench.freezer.set_frozen(str(ALLOCATION_ID), False)
+    bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9, recovering=True))
     await trio.sleep(2)
-    assert bench.events == [ContainerFrozen(MINE)]
+    assert bench.events == [ContainerFrozen(ALLOCATION_ID)]
 
 
-async def test_preemption_does_not_take_what_its_owner_froze(
+async def test_preemption_does_not_take_over_container_frozen_by_owner(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with trio.open_nursery() as both:
-        both.start_soon(bench.freezer.set_frozen, str(MINE), True)
+        both.start_soon(bench.freezer.set_frozen, str(ALLOCATION_ID), True)
         await trio.sleep(0.5)
-        bench.freezer.perform(FreezeContainer(MINE, 9))
+        bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9))
     await trio.sleep(2)
-    assert bench.events == [ContainerFrozen(MINE, "its owner froze it")]
+    assert bench.events == [ContainerFrozen(ALLOCATION_ID, "its owner froze it")]
     assert bench.containers.log == ["freeze begins", "freeze ends"]
-    await bench.freezer.set_frozen(str(MINE), False)
+    await bench.freezer.set_frozen(str(ALLOCATION_ID), False)
     assert not bench.containers.frozen
 
 
-async def test_what_can_not_be_frozen_is_said_and_is_its_owners_again(
+async def test_failed_freeze_is_reported_and_returns_control_to_owner(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
     bench.containers.fails = 1
-    bench.freezer.perform(FreezeContainer(MINE, 9))
+    bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9))
     await trio.sleep(2)
-    assert bench.events == [ContainerFrozen(MINE, f"container {MINE}: it does not stop")]
-    await bench.freezer.set_frozen(str(MINE), True)
+    assert bench.events == [ContainerFrozen(ALLOCATION_ID, f"container {ALLOCATION_ID}: it does not stop")]
+    await bench.freezer.set_frozen(str(ALLOCATION_ID), True)
 
 
-async def test_thawing_is_tried_until_it_works_or_there_is_nothing_to_thaw(
+async def test_thaw_is_retried_until_success_or_container_is_gone(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench.freezer.recover({MINE: 9})
+    bench.freezer.recover({ALLOCATION_ID: 9})
     bench.containers.fails = 3
-    bench.freezer.perform(ThawContainer(MINE))
+    bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(20)
-    assert bench.events == [ContainerThawed(MINE)]
+    assert bench.events == [ContainerThawed(ALLOCATION_ID)]
     bench.containers.known = False
-    bench.freezer.perform(ThawContainer(MINE))
+    bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(3.5)
     bench.live.clear()
     await trio.sleep(5)
     assert len(bench.events) == 2
     with pytest.raises(NotFound):
-        await bench.freezer.set_frozen(str(MINE), False)
+        await bench.freezer.set_frozen(str(ALLOCATION_ID), False)

@@ -21,14 +21,14 @@ HOST_CORES = {0: range(4), 1: range(4, 8)}
 class Bench:
     """A limiter over fake containers; `restarted` gives the next agent's."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.host = FakeHost()
         self.runtime = FakeRuntime(self.host)
-        self.folder = folder
-        self.restarted()
+        self.directory = directory
+        self.restart_agent()
 
-    def restarted(self) -> None:
-        self.pool = CorePool(self.folder / "cores.json", HOST_CORES, 7)
+    def restart_agent(self) -> None:
+        self.pool = CorePool(self.directory / "cores.json", HOST_CORES, 7)
         self.limiter = Limiter(LimitPolicy(), self.pool, self.runtime.features, self.runtime.update)
 
     async def start(self, name: str, limits: Limits) -> ContainerSpec:
@@ -48,14 +48,14 @@ class Bench:
 
 @pytest.fixture
 def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
-    async def no_thread(work, *arguments):  # type: ignore[no-untyped-def]
+    async def run_inline(work, *arguments):  # type: ignore[no-untyped-def]
         return work(*arguments)
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", no_thread)
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
     return Bench(tmp_path)
 
 
-async def test_owned_cores_are_nobody_elses_until_their_owner_is_gone(bench: Bench) -> None:
+async def test_exclusive_cores_are_withheld_from_others_until_owner_exits(bench: Bench) -> None:
     await bench.start("1.0.1", Limits())
     assert bench.cores("1.0.1") == ()
     await bench.start("2.0.1", Limits(exclusive_cores=2))
@@ -69,22 +69,22 @@ async def test_owned_cores_are_nobody_elses_until_their_owner_is_gone(bench: Ben
     assert bench.cores("4.0.1") == (1, 2, 3)
 
 
-async def test_cores_asked_for_by_number_are_not_given_to_an_owner(bench: Bench) -> None:
+async def test_explicitly_requested_cores_are_not_assigned_exclusively(bench: Bench) -> None:
     await bench.start("1.0.1", Limits(cores="0-1"))
     await bench.start("2.0.1", Limits(exclusive_cores=2))
     assert set(bench.cores("2.0.1")) & {0, 1} == set()
 
 
-async def test_who_asks_for_owned_cores_alone_is_refused(bench: Bench) -> None:
+async def test_request_for_only_exclusively_owned_cores_is_rejected(bench: Bench) -> None:
     await bench.start("1.0.1", Limits(exclusive_cores=2))
     with pytest.raises(NotOffered, match="0-1 are owned"):
         await bench.limiter.add(ContainerSpec(name="2.0.1", argv=("x",)), Limits(cores="0-1"))
 
 
-async def test_owners_keep_their_cores_over_a_restart_and_the_gone_give_theirs_back(bench: Bench) -> None:
+async def test_exclusive_cores_survive_restart_unless_container_is_gone(bench: Bench) -> None:
     first = await bench.start("1.0.1", Limits(exclusive_cores=2))
     await bench.start("2.0.1", Limits(exclusive_cores=4))
-    bench.restarted()
+    bench.restart_agent()
     await bench.limiter.keep_only(["1.0.1"])
     await bench.limiter.started(first, Limits(exclusive_cores=2))
     assert bench.pool.holders() == {"1.0.1": (0, 1)}
@@ -92,20 +92,20 @@ async def test_owners_keep_their_cores_over_a_restart_and_the_gone_give_theirs_b
     assert not set(bench.cores("3.0.1")) & {0, 1}
 
 
-async def test_a_change_that_the_runtime_refuses_changes_nothing(bench: Bench) -> None:
+async def test_change_rejected_by_runtime_leaves_limits_unchanged(bench: Bench) -> None:
     spec = await bench.start("1.0.1", Limits())
     with pytest.raises(UpdateError, match="in use"):
         await bench.limiter.change(ContainerSpec(name="1.0.1", argv=("stubborn",), memory_bytes=1 << 20), Limits())
     assert bench.limiter.spec("1.0.1") == spec
 
 
-async def test_an_owner_keeps_its_cores_when_its_other_limits_change(bench: Bench) -> None:
+async def test_exclusive_cores_are_retained_when_other_limits_change(bench: Bench) -> None:
     spec = await bench.start("1.0.1", Limits(exclusive_cores=2))
     await bench.limiter.change(spec, Limits(exclusive_cores=2, memory_soft_bytes=1 << 20))
     assert bench.cores("1.0.1") == (0, 1)
     assert bench.host.containers["1.0.1"].spec.limits.groups.memory_soft_bytes == 1 << 20
 
 
-async def test_what_does_not_run_can_not_be_changed(bench: Bench) -> None:
+async def test_limits_of_container_that_is_not_running_cannot_change(bench: Bench) -> None:
     with pytest.raises(NotOffered, match="does not run"):
         await bench.limiter.change(ContainerSpec(name="1.0.1", argv=("x",)), Limits())

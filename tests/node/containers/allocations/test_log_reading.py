@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from node.containers.allocations.task_logs.last_lines import last_lines
-from node.containers.allocations.task_logs.log_reading import ONLOOKER_WAIT_S, OWNER_WAIT_S, LogReader
+from node.containers.allocations.task_logs.log_reading import OTHER_READER_WAIT_S, OWNER_WAIT_S, LogReader
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.logs import read_log
 from node.containers.runtime.protocol import LogChunk, Stream
@@ -35,17 +35,17 @@ class Writer:
         self.awaits.append((offset, wait_s))
 
 
-def reader_of(writer: Writer, folder: Path, **facts: object) -> LogReader:
+def reader_of(writer: Writer, directory: Path, **facts: object) -> LogReader:
     spec = cast(JobSpec, msgspec.structs.replace(SPEC, **facts))
-    return LogReader(cast(Runtime, writer), OutputStore(folder / "output", 10, 1000), {ID: spec}.get)
+    return LogReader(cast(Runtime, writer), OutputStore(directory / "output", 10, 1000), {ID: spec}.get)
 
 
-async def test_the_slowest_reader_is_waited_for(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+async def test_writer_waits_for_slowest_reader(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     writer = Writer()
     reader = reader_of(writer, tmp_path, attached=True)
 
     async def read(offset: int) -> None:
-        await reader.read(ID, "stdout", offset, 10, 0.0, whole=True)
+        await reader.from_metadata(ID, "stdout", offset, 10, 0.0, whole=True)
 
     reader.await_owner(ID)
     assert writer.awaits == [(0, OWNER_WAIT_S)] * 2, "both streams, from before the first byte"
@@ -69,30 +69,30 @@ async def test_the_slowest_reader_is_waited_for(tmp_path: Path, autojump_clock: 
     [
         ({"attached": True}, [OWNER_WAIT_S]),
         ({"kind": JobKind.SERVICE, "attached": True}, [OWNER_WAIT_S]),
-        ({}, [ONLOOKER_WAIT_S]),
+        ({}, [OTHER_READER_WAIT_S]),
         ({"kind": JobKind.SERVICE}, []),
     ],
 )
-async def test_who_looks_on_holds_nobody_up_for_long(
+async def test_unattached_reader_delays_writer_only_briefly(
     tmp_path: Path, facts: dict[str, object], waits: list[float]
 ) -> None:
     writer = Writer()
     reader = reader_of(writer, tmp_path, **facts)
-    await reader.read(ID, "stdout", 0, 10, 0.0, whole=True)
-    await reader.read(ID, "stdout", 0, 10, 0.0, whole=False)
+    await reader.from_metadata(ID, "stdout", 0, 10, 0.0, whole=True)
+    await reader.from_metadata(ID, "stdout", 0, 10, 0.0, whole=False)
     assert [wait_s for _, wait_s in writer.awaits] == pytest.approx(waits, abs=0.1)
 
 
-class Written:
+class FileLogs:
     """A container's streams as files."""
 
-    def __init__(self, folder: Path, stdout: bytes, stderr: bytes) -> None:
-        self.folder = folder
-        (folder / "stdout").write_bytes(stdout)
-        (folder / "stderr").write_bytes(stderr)
+    def __init__(self, directory: Path, stdout: bytes, stderr: bytes) -> None:
+        self.directory = directory
+        (directory / "stdout").write_bytes(stdout)
+        (directory / "stderr").write_bytes(stderr)
 
     def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
-        return read_log(self.folder, stream, offset, bytes_max)
+        return read_log(self.directory, stream, offset, bytes_max)
 
 
 @pytest.mark.parametrize(
@@ -106,11 +106,11 @@ class Written:
         (b"", b"", ""),
     ],
 )
-def test_last_words_are_short_and_plain(tmp_path: Path, stdout: bytes, stderr: bytes, said: str) -> None:
-    assert last_lines(Written(tmp_path, stdout, stderr).read_log, "1.0.1") == said
+def test_last_lines_are_truncated_and_sanitized(tmp_path: Path, stdout: bytes, stderr: bytes, said: str) -> None:
+    assert last_lines(FileLogs(tmp_path, stdout, stderr).read_log, "1.0.1") == said
 
 
-def test_a_gap_is_the_disks_fault_or_that_of_the_bound(tmp_path: Path) -> None:
+def test_output_gap_distinguishes_full_disk_from_size_limit(tmp_path: Path) -> None:
     for name, size in (("stdout", 80), ("stdout.200", 40), ("stdout.240", 7)):
         (tmp_path / name).write_bytes(b"x" * size)
     assert not read_log(tmp_path, "stdout", 80, 10).refused

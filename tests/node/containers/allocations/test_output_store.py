@@ -53,52 +53,52 @@ def adopt(store: OutputStore, logs: Logs, name: str) -> None:
     store.adopt(cast(Runtime, logs), name)
 
 
-def test_output_is_read_back_from_any_offset(tmp_path: Path, logs: Logs) -> None:
+def test_output_is_readable_from_any_offset(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20)
     text = os.urandom(700_000)
     logs.write("1.0.1", "stdout", (0, text))
     adopt(store, logs, "1.0.1")
     for offset in (0, 1, 262_144, 699_999):
-        assert store.read("1.0.1", "stdout", offset, 1 << 20) == LogChunk(offset, text[offset:], len(text))
-    assert store.read("1.0.1", "stdout", 700_000, 10).data == b""
-    assert store.read("1.0.1", "stderr", 0, 10) == LogChunk(0, b"", 0)
-    assert store.read("2.0.1", "stdout", 5, 10) == LogChunk(5, b"", 0)
+        assert store.from_metadata("1.0.1", "stdout", offset, 1 << 20) == LogChunk(offset, text[offset:], len(text))
+    assert store.from_metadata("1.0.1", "stdout", 700_000, 10).data == b""
+    assert store.from_metadata("1.0.1", "stderr", 0, 10) == LogChunk(0, b"", 0)
+    assert store.from_metadata("2.0.1", "stdout", 5, 10) == LogChunk(5, b"", 0)
 
 
-def test_the_steps_of_a_container_are_kept_with_what_it_wrote(tmp_path: Path, logs: Logs) -> None:
+def test_container_steps_are_stored_with_output(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20)
     logs.write("1.0.1", "stdout", (0, b""))
     first = steps._STEP.pack(4, 0, 2, 1, 3, 1, 1_000, 2_500, 40, 8, b"fit", b"\x05")
     (logs.root / "1.0.1" / "list").write_bytes(bytes(steps._HEAD.size) + first)
-    assert store.is_any(cast(Runtime, logs), "1.0.1")
+    assert store.has_output(cast(Runtime, logs), "1.0.1")
     adopt(store, logs, "1.0.1")
     assert store.steps("1.0.1") == (steps.Step(4, "fit", 2, (0, 2), 3, 1.0, 2.5, 0.04, 8192),)
     assert store.steps("2.0.1") == ()
 
 
-def test_of_a_stream_without_its_middle_both_ends_are_kept_at_their_own_offsets(tmp_path: Path, logs: Logs) -> None:
+def test_truncated_stream_retains_head_and_tail_at_original_offsets(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 30)
     head, tail = os.urandom(300_000), os.urandom(500_000)
     logs.write("1.0.1", "stdout", (0, head), (500_000, tail))
     adopt(store, logs, "1.0.1")
-    assert store.read("1.0.1", "stdout", 0, 1 << 20) == LogChunk(0, head, 1_000_000)
-    assert store.read("1.0.1", "stdout", 300_000, 1 << 20) == LogChunk(500_000, tail, 1_000_000)
-    assert store.read("1.0.1", "stdout", 700_000, 5) == LogChunk(700_000, tail[200_000:200_005], 1_000_000)
+    assert store.from_metadata("1.0.1", "stdout", 0, 1 << 20) == LogChunk(0, head, 1_000_000)
+    assert store.from_metadata("1.0.1", "stdout", 300_000, 1 << 20) == LogChunk(500_000, tail, 1_000_000)
+    assert store.from_metadata("1.0.1", "stdout", 700_000, 5) == LogChunk(700_000, tail[200_000:200_005], 1_000_000)
 
 
-def test_the_oldest_outputs_go_first_by_count_and_by_bytes(tmp_path: Path, logs: Logs) -> None:
+def test_oldest_outputs_are_evicted_by_count_and_by_bytes(tmp_path: Path, logs: Logs) -> None:
     by_count, by_bytes = OutputStore(tmp_path / "a", 3, 1 << 20), OutputStore(tmp_path / "b", 100, 3_100)
     for index in range(10):
         logs.write(f"{index}.0.1", "stdout", (0, b"z" * 1000))
         adopt(by_count, logs, f"{index}.0.1")
         adopt(by_bytes, logs, f"{index}.0.1")
-    for store, folder in ((by_count, tmp_path / "a"), (by_bytes, tmp_path / "b")):
-        assert sorted(path.name for path in folder.iterdir()) == [f"{index}.0.1" for index in (7, 8, 9)]
-        assert store.read("6.0.1", "stdout", 0, 10).size == 0
-        assert store.read("7.0.1", "stdout", 0, 1000).data == b"z" * 1000
+    for store, output_dir in ((by_count, tmp_path / "a"), (by_bytes, tmp_path / "b")):
+        assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (7, 8, 9)]
+        assert store.from_metadata("6.0.1", "stdout", 0, 10).size == 0
+        assert store.from_metadata("7.0.1", "stdout", 0, 1000).data == b"z" * 1000
 
 
-def test_a_task_that_starts_over_and_over_keeps_its_last_attempts_alone(tmp_path: Path, logs: Logs) -> None:
+def test_only_latest_attempts_of_restarting_task_are_retained(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 100, 1 << 20)
     logs.write("7.0.1", "stdout", (0, b"another's"))
     adopt(store, logs, "7.0.1")
@@ -109,29 +109,29 @@ def test_a_task_that_starts_over_and_over_keeps_its_last_attempts_alone(tmp_path
     assert store.has("7.0.1")
 
 
-def test_outputs_and_their_bound_survive_a_restart_of_the_agent(tmp_path: Path, logs: Logs) -> None:
-    folder = tmp_path / "output"
+def test_outputs_and_retention_limit_survive_agent_restart(tmp_path: Path, logs: Logs) -> None:
+    output_dir = tmp_path / "output"
     for index in range(5):
         logs.write(f"{index}.0.1", "stderr", (0, b"w" * 100))
-        adopt(OutputStore(folder, 5, 1 << 20), logs, f"{index}.0.1")
-        os.utime(folder / f"{index}.0.1", (index, index))
-    (folder / "9.0.1.new").mkdir()
-    (folder / "9.0.1.new" / "stdout").write_bytes(b"cut short by a crash")
-    store = OutputStore(folder, 3, 1 << 20)
+        adopt(OutputStore(output_dir, 5, 1 << 20), logs, f"{index}.0.1")
+        os.utime(output_dir / f"{index}.0.1", (index, index))
+    (output_dir / "9.0.1.new").mkdir()
+    (output_dir / "9.0.1.new" / "stdout").write_bytes(b"cut short by a crash")
+    store = OutputStore(output_dir, 3, 1 << 20)
     logs.write("5.0.1", "stderr", (0, b"w" * 100))
     adopt(store, logs, "5.0.1")
-    assert sorted(path.name for path in folder.iterdir()) == [f"{index}.0.1" for index in (3, 4, 5)]
-    assert store.read("3.0.1", "stderr", 0, 100).data == b"w" * 100
+    assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (3, 4, 5)]
+    assert store.from_metadata("3.0.1", "stderr", 0, 100).data == b"w" * 100
 
 
-def test_what_the_first_release_kept_is_read_and_counts(tmp_path: Path, logs: Logs) -> None:
+def test_output_in_first_release_format_is_readable_and_counts_toward_limit(tmp_path: Path, logs: Logs) -> None:
     (tmp_path / "1.0.1.stdout").write_bytes(b"500 1500\n" + b"v" * 1000)
     os.utime(tmp_path / "1.0.1.stdout", (1, 1))
     store = OutputStore(tmp_path, 1, 1 << 20)
-    assert store.read("1.0.1", "stdout", 0, 10) == LogChunk(500, b"v" * 10, 1500)
+    assert store.from_metadata("1.0.1", "stdout", 0, 10) == LogChunk(500, b"v" * 10, 1500)
     logs.write("2.0.1", "stdout", (0, b"x"))
     adopt(store, logs, "2.0.1")
-    assert store.read("1.0.1", "stdout", 0, 10).data == b""
+    assert store.from_metadata("1.0.1", "stdout", 0, 10).data == b""
 
 
 def test_adopting_twice_counts_once(tmp_path: Path, logs: Logs) -> None:
@@ -139,10 +139,10 @@ def test_adopting_twice_counts_once(tmp_path: Path, logs: Logs) -> None:
     logs.write("1.0.1", "stdout", (0, b"q" * 1000))
     for _ in range(5):
         adopt(store, logs, "1.0.1")
-    assert store.read("1.0.1", "stdout", 0, 1).size == 1000
+    assert store.from_metadata("1.0.1", "stdout", 0, 1).size == 1000
 
 
-def test_a_copy_that_fails_leaves_nothing(tmp_path: Path, logs: Logs) -> None:
+def test_failed_copy_leaves_no_files(tmp_path: Path, logs: Logs) -> None:
     class Failing(Logs):
         def link_logs(self, name: str, directory: Path) -> int:
             (directory / "stdout").write_bytes(b"half")
@@ -154,10 +154,10 @@ def test_a_copy_that_fails_leaves_nothing(tmp_path: Path, logs: Logs) -> None:
     assert list((tmp_path / "output").iterdir()) == []
 
 
-def test_a_container_that_wrote_nothing_has_nothing_to_adopt(tmp_path: Path, logs: Logs) -> None:
+def test_container_without_output_has_nothing_to_adopt(tmp_path: Path, logs: Logs) -> None:
     logs.write("1.0.1", "stdout")
     logs.write("2.0.1", "stderr", (0, b"oh"))
-    assert [OutputStore.is_any(cast(Runtime, logs), name) for name in ("1.0.1", "2.0.1", "3.0.1")] == [
+    assert [OutputStore.has_output(cast(Runtime, logs), name) for name in ("1.0.1", "2.0.1", "3.0.1")] == [
         False,
         True,
         False,

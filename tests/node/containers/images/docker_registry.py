@@ -41,29 +41,29 @@ class DockerRegistry:
     """One that keeps what is pushed below a folder. `more`: the rest of its configuration."""
 
     def __init__(
-        self, folder: Path, port: int, tls: Path | None = None, address: str = "127.0.0.1", **more: Any
+        self, directory: Path, port: int, tls: Path | None = None, address: str = "127.0.0.1", **more: Any
     ) -> None:
         assert PROGRAM is not None
         self.host = f"127.0.0.1:{port}"
-        self._folder = folder
+        self._directory = directory
         self._tls = tls
-        folder.mkdir(exist_ok=True)
-        front: dict[str, Any] = {"addr": self.host}
+        directory.mkdir(exist_ok=True)
+        http_config: dict[str, Any] = {"addr": self.host}
         if tls is not None:
-            front["tls"] = {"certificate": f"{tls}.pem", "key": f"{tls}.key"}
+            http_config["tls"] = {"certificate": f"{tls}.pem", "key": f"{tls}.key"}
         config = {
             "version": 0.1,
             "log": {"accesslog": {"disabled": False}},
-            "storage": {"filesystem": {"rootdirectory": str(folder / "store")}},
-            "http": front,
+            "storage": {"filesystem": {"rootdirectory": str(directory / "store")}},
+            "http": http_config,
             **more,
         }
         self.settings = json.dumps(config)  # which is YAML
-        (folder / "config.yml").write_text(self.settings)
-        self._log = folder / "log"
+        (directory / "config.yml").write_text(self.settings)
+        self._log = directory / "log"
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [PROGRAM, "serve", folder / "config.yml"], stdout=log, stderr=subprocess.STDOUT
+                [PROGRAM, "serve", directory / "config.yml"], stdout=log, stderr=subprocess.STDOUT
             )
         self._wait()
 
@@ -71,7 +71,7 @@ class DockerRegistry:
         deadline = time.monotonic() + 20
         while True:
             with suppress(OSError):
-                self.ask("GET", "/v2/")
+                self.request("GET", "/v2/")
                 return
             assert self._process.poll() is None, self._log.read_text()
             assert time.monotonic() < deadline
@@ -81,16 +81,16 @@ class DockerRegistry:
         self._process.kill()
         self._process.wait()
 
-    def ask(self, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, dict[str, str]]:
+    def request(self, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, dict[str, str]]:
         """Ask as the tests' own client, which is the user wherever there is one."""
         connection = self._connection()
         login = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
         sent = {name.replace("_", "-"): value for name, value in headers.items()} | {"authorization": f"Basic {login}"}
         connection.request(method, path, body, sent)
-        answer = connection.getresponse()
-        answer.read()
+        response = connection.getresponse()
+        response.read()
         connection.close()
-        return answer.status, {name.lower(): value for name, value in answer.getheaders()}
+        return response.status, {name.lower(): value for name, value in response.getheaders()}
 
     def _connection(self) -> http.client.HTTPConnection:
         if self._tls is None:
@@ -99,18 +99,18 @@ class DockerRegistry:
         return http.client.HTTPSConnection(self.host, timeout=10, context=context)
 
     def push_blob(self, repository: str, content: bytes) -> dict[str, Any]:
-        status, headers = self.ask("POST", f"/v2/{repository}/blobs/uploads/")
+        status, headers = self.request("POST", f"/v2/{repository}/blobs/uploads/")
         assert status == 202, status
-        place = headers["location"].partition(self.host)[2]
-        joint = "&" if "?" in place else "?"
-        status, _ = self.ask("PUT", f"{place}{joint}digest={digest(content)}", content)
+        location = headers["location"].partition(self.host)[2]
+        separator = "&" if "?" in location else "?"
+        status, _ = self.request("PUT", f"{location}{separator}digest={digest(content)}", content)
         assert status == 201, status
         return {"digest": digest(content), "size": len(content), "mediaType": "application/octet-stream"}
 
     def push_manifest(self, repository: str, tag: str, manifest: dict[str, Any]) -> dict[str, Any]:
         kind = INDEX if "manifests" in manifest else MANIFEST
         text = json.dumps({"schemaVersion": 2, "mediaType": kind, **manifest}).encode()
-        status, _ = self.ask("PUT", f"/v2/{repository}/manifests/{tag or digest(text)}", text, content_type=kind)
+        status, _ = self.request("PUT", f"/v2/{repository}/manifests/{tag or digest(text)}", text, content_type=kind)
         assert status == 201, status
         return {"digest": digest(text), "size": len(text), "mediaType": kind}
 
@@ -131,25 +131,25 @@ class DockerRegistry:
         return [line.partition("/blobs/")[2].split()[0] for line in lines]
 
 
-Answer = tuple[int, dict[str, str], bytes]
+Response = tuple[int, dict[str, str], bytes]
 
 
-class Front:
+class RegistryProxy:
     """Passes on to a registry what `play` (None: nothing to say) does not answer itself."""
 
-    def __init__(self, registry: DockerRegistry, play: Callable[[str, dict[str, str]], Answer | None]) -> None:
-        front = self
-        self.asked: list[str] = []
+    def __init__(self, registry: DockerRegistry, intercept: Callable[[str, dict[str, str]], Response | None]) -> None:
+        proxy = self
+        self.requests: list[str] = []
         self.before: Callable[[], object] = lambda: None
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                front.asked.append(f"{self.command} {self.path}")
-                front.before()
+                proxy.requests.append(f"{self.command} {self.path}")
+                proxy.before()
                 headers = {name.lower(): value for name, value in self.headers.items()}
-                status, sent, body = play(self.path, headers) or front.pass_on(self.command, self.path, headers)
+                status, sent, body = intercept(self.path, headers) or proxy.forward(self.command, self.path, headers)
                 self.send_response(status)
                 for name, value in sent.items():
                     self.send_header(name, value)
@@ -170,16 +170,16 @@ class Front:
         self._thread = threading.Thread(target=self._server.serve_forever)
         self._thread.start()
 
-    def pass_on(self, method: str, path: str, headers: dict[str, str]) -> Answer:
+    def forward(self, method: str, path: str, headers: dict[str, str]) -> Response:
         connection = http.client.HTTPConnection(self._registry.host, timeout=10)
         connection.request(method, path, headers={name: value for name, value in headers.items() if name != "host"})
-        answer = connection.getresponse()
-        body = answer.read()
+        response = connection.getresponse()
+        body = response.read()
         connection.close()
         wanted = ("docker-content-digest", "content-type", "www-authenticate", "content-range", "content-length")
         return (
-            answer.status,
-            {name.lower(): value for name, value in answer.getheaders() if name.lower() in wanted},
+            response.status,
+            {name.lower(): value for name, value in response.getheaders() if name.lower() in wanted},
             body,
         )
 

@@ -65,8 +65,8 @@ class Layout:
 
     def pack(self) -> bytes:
         files = {**self.files, "index.json": json.dumps(self.index).encode()}
-        folders = [entry(name, kind=tarfile.DIRTYPE) for name in (".", "blobs", "blobs/sha256")]
-        return tar(*folders, *(entry(name, content) for name, content in files.items()))
+        directories = [entry(name, kind=tarfile.DIRTYPE) for name in (".", "blobs", "blobs/sha256")]
+        return tar(*directories, *(entry(name, content) for name, content in files.items()))
 
 
 def docker_archive(layers: list[bytes], *extra: Entry, tags: tuple[str, ...] = ("app:1",), **config: Any) -> bytes:

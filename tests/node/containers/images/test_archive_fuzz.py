@@ -14,12 +14,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import Bounds, Kind, Member
+from node.containers.images.archive.entries import ArchiveLimits, Kind, Member
 from node.containers.images.archive.rootfs_builder import RootfsBuilder
 from node.containers.images.archive.tar_reader import TarReader
 from node.containers.images.errors import ArchiveError
 
-BOUNDS = Bounds(entries_max=60, total_bytes_max=100_000)
+BOUNDS = ArchiveLimits(entries_max=60, total_bytes_max=100_000)
 
 
 def sample_tar() -> bytearray:
@@ -36,7 +36,7 @@ def sample_tar() -> bytearray:
 SAMPLE = sample_tar()
 
 
-def summed(archive: bytearray) -> bytes:
+def with_checksums(archive: bytearray) -> bytes:
     """Put the right checksum into every block that may be a header, so that damage gets past the first check."""
     for start in range(0, len(archive) - 511, 512):
         block = archive[start : start + 512]
@@ -46,7 +46,7 @@ def summed(archive: bytearray) -> bytes:
     return bytes(archive)
 
 
-def refusal(archive: bytes) -> str:
+def read_error(archive: bytes) -> str:
     """Read an archive to its end; return why it was refused, "" if it was not."""
     try:
         for member in TarReader(io.BytesIO(archive)).members():
@@ -64,12 +64,12 @@ def refusal(archive: bytes) -> str:
 )
 @settings(max_examples=300, deadline=None)
 @example([(2, 0, b"--5 mtime=1\n")])
-def test_a_damaged_tar_is_read_or_refused(damage: list[tuple[int, int, bytes]]) -> None:
+def test_corrupt_tar_is_read_or_rejected(damage: list[tuple[int, int, bytes]]) -> None:
     archive = bytearray(SAMPLE)
-    for block, place, value in damage:
-        archive[block * 512 + place : block * 512 + place + len(value)] = value
-    for content in (summed(bytearray(archive)), bytes(archive)):
-        assert "\n" not in refusal(content)
+    for block, offset, value in damage:
+        archive[block * 512 + offset : block * 512 + offset + len(value)] = value
+    for content in (with_checksums(bytearray(archive)), bytes(archive)):
+        assert "\n" not in read_error(content)
 
 
 @given(st.binary(max_size=300))
@@ -79,14 +79,14 @@ def test_a_damaged_tar_is_read_or_refused(damage: list[tuple[int, int, bytes]]) 
 @example(b"0 \n")
 @example(b"3 =")
 @example(b"00000009 a=b\n")
-def test_any_extended_header_is_read_or_refused(text: bytes) -> None:
+def test_any_extended_header_is_read_or_rejected(text: bytes) -> None:
     info = tarfile.TarInfo("pax")
     info.type, info.size = b"x", len(text)
     archive = info.tobuf(tarfile.USTAR_FORMAT) + text + bytes(-len(text) % 512) + bytes(SAMPLE)
-    assert "\n" not in refusal(archive)
+    assert "\n" not in read_error(archive)
 
 
-def test_an_extended_header_of_many_small_records_is_read_in_linear_time() -> None:
+def test_extended_header_with_many_records_is_read_in_linear_time() -> None:
     text = b"4 =\n" * 250_000
     info = tarfile.TarInfo("pax")
     info.type, info.size = b"x", len(text)
@@ -108,13 +108,13 @@ members = st.builds(
 
 @given(st.lists(members, min_size=1, max_size=12), st.booleans())
 @settings(max_examples=300, deadline=None)
-def test_no_sequence_of_members_leaves_the_root_or_stores_what_an_image_must_not_hold(
+def test_no_member_sequence_escapes_root_or_stores_forbidden_file_types(
     sequence: list[Member], privileged: bool
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        (folder / "outside").write_text("untouched")
-        builder = RootfsBuilder(folder / "rootfs", BOUNDS, privileged=privileged and os.geteuid() == 0)
+        directory = Path(name)
+        (directory / "outside").write_text("untouched")
+        builder = RootfsBuilder(directory / "rootfs", BOUNDS, privileged=privileged and os.geteuid() == 0)
         try:
             for member in sequence:
                 builder.add(member)
@@ -123,21 +123,22 @@ def test_no_sequence_of_members_leaves_the_root_or_stores_what_an_image_must_not
             pass
         else:
             stored = {
-                os.fsencode(path.relative_to(folder / "rootfs")): path.lstat() for path in folder.rglob("rootfs/**/*")
+                os.fsencode(path.relative_to(directory / "rootfs")): path.lstat()
+                for path in directory.rglob("rootfs/**/*")
             }
             assert set(stored) == {entry.path for entry in entries}
             for entry in entries:
                 kind = stat.S_IFMT(stored[entry.path].st_mode)
                 assert kind in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO)
-            content = b"".join(CanonicalTar(entries, folder / "rootfs").stream())
+            content = b"".join(CanonicalTar(entries, directory / "rootfs").stream())
             with tarfile.open(fileobj=io.BytesIO(content)) as archive:
                 assert len(archive.getmembers()) == len(entries)
-        assert sorted(os.listdir(folder)) == ["outside", "rootfs"]
-        assert (folder / "outside").read_text() == "untouched"
+        assert sorted(os.listdir(directory)) == ["outside", "rootfs"]
+        assert (directory / "outside").read_text() == "untouched"
 
 
 @pytest.mark.parametrize("repeated", ["a/", "dev/null", "."])
-def test_endless_repetition_is_bounded_too(tmp_path: Path, repeated: str) -> None:
+def test_repeated_entries_count_toward_entry_limit(tmp_path: Path, repeated: str) -> None:
     builder = RootfsBuilder(tmp_path / "rootfs", BOUNDS)
     kind = Kind.CHARACTER_DEVICE if repeated == "dev/null" else Kind.DIRECTORY
     for _ in range(60):

@@ -45,7 +45,7 @@ entries = st.one_of(
 
 @given(st.lists(entries, min_size=1, max_size=5))
 @settings(max_examples=150, deadline=None)
-def test_our_reader_reads_back_what_the_header_says(listed: list[Entry]) -> None:
+def test_headers_round_trip_through_tar_reader(listed: list[Entry]) -> None:
     content = b"".join(canonical_tar.entry_header(entry) for entry in listed) + canonical_tar.END_MARK
     members = list(TarReader(io.BytesIO(content)).members())
     for entry, member in zip(listed, members, strict=True):
@@ -56,7 +56,7 @@ def test_our_reader_reads_back_what_the_header_says(listed: list[Entry]) -> None
 
 @given(st.lists(entries, min_size=1, max_size=5))
 @settings(max_examples=100, deadline=None)
-def test_python_s_tarfile_reads_the_same(listed: list[Entry]) -> None:
+def test_python_tarfile_reads_the_same_headers(listed: list[Entry]) -> None:
     content = b"".join(canonical_tar.entry_header(entry) for entry in listed) + canonical_tar.END_MARK
     with tarfile.open(fileobj=io.BytesIO(content), encoding="utf-8", errors="surrogateescape") as archive:
         infos = archive.getmembers()
@@ -69,7 +69,7 @@ def test_python_s_tarfile_reads_the_same(listed: list[Entry]) -> None:
 
 @given(st.lists(entries, min_size=1, max_size=4))
 @settings(max_examples=100, deadline=None)
-def test_tarfile_and_our_reader_agree_on_what_tarfile_writes(listed: list[Entry]) -> None:
+def test_tar_reader_reads_archives_written_by_tarfile(listed: list[Entry]) -> None:
     for form in (tarfile.PAX_FORMAT, tarfile.GNU_FORMAT):
         file = io.BytesIO()
         with tarfile.open(fileobj=file, mode="w", format=form, encoding="utf-8", errors="surrogateescape") as archive:
@@ -86,17 +86,17 @@ def test_tarfile_and_our_reader_agree_on_what_tarfile_writes(listed: list[Entry]
             assert member.target == entry.target
 
 
-def built(folder: Path) -> tuple[list[Entry], Path]:
-    builder = RootfsBuilder(folder / "rootfs")
+def build_sample_rootfs(directory: Path) -> tuple[list[Entry], Path]:
+    builder = RootfsBuilder(directory / "rootfs")
     builder.add(Member(b"bin/small", Kind.FILE, content=iter([b"hello"])))
     builder.add(Member(b"bin/block", Kind.FILE, content=iter([b"b" * 512])))
     builder.add(Member(b"bin/other", Kind.HARD_LINK, target=b"bin/block"))
     builder.add(Member(b"n" * 180, Kind.FILE, content=iter([b"c" * 700, b"d" * 301])))
-    return builder.finish(), folder / "rootfs"
+    return builder.finish(), directory / "rootfs"
 
 
-def test_every_offset_continues_the_same_stream(tmp_path: Path) -> None:
-    listed, rootfs = built(tmp_path)
+def test_stream_resumes_at_any_offset(tmp_path: Path) -> None:
+    listed, rootfs = build_sample_rootfs(tmp_path)
     whole = b"".join(CanonicalTar(listed, rootfs).stream())
     assert CanonicalTar(listed, rootfs).size_bytes == len(whole)
     for offset in [*range(0, len(whole), 97), *range(0, len(whole) + 1024, 512), len(whole) - 1]:
@@ -104,8 +104,8 @@ def test_every_offset_continues_the_same_stream(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="owners and modes are on disk for root only; the tar has them always")
-def test_gnu_tar_finds_no_difference_to_the_folder(tmp_path: Path) -> None:
-    listed, rootfs = built(tmp_path)
+def test_gnu_tar_finds_no_difference_from_directory(tmp_path: Path) -> None:
+    listed, rootfs = build_sample_rootfs(tmp_path)
     archive = tmp_path / "image.tar"
     archive.write_bytes(b"".join(CanonicalTar(listed, rootfs).stream()))
     compared = subprocess.run(
@@ -114,7 +114,7 @@ def test_gnu_tar_finds_no_difference_to_the_folder(tmp_path: Path) -> None:
     assert (compared.returncode, compared.stdout, compared.stderr) == (0, "", "")
 
 
-def test_the_form_is_fixed_to_the_byte() -> None:
+def test_format_is_stable_byte_for_byte() -> None:
     """Digests are names: whatever changes here makes every stored image another one."""
     plain = canonical_tar.entry_header(Entry(b"etc/motd", Kind.FILE, 0o644, 0, 5, 1_700_000_000, 11))
     assert plain[:108] == b"etc/motd".ljust(100, b"\0") + b"0000644\0"
@@ -127,8 +127,8 @@ def test_the_form_is_fixed_to_the_byte() -> None:
 
 
 @pytest.mark.parametrize("damage", ["shorter", "longer", "absent", "link"])
-def test_a_file_that_changed_is_noticed(tmp_path: Path, damage: str) -> None:
-    listed, rootfs = built(tmp_path)
+def test_modified_file_is_detected(tmp_path: Path, damage: str) -> None:
+    listed, rootfs = build_sample_rootfs(tmp_path)
     target = rootfs / "bin/small"
     if damage == "shorter":
         target.write_bytes(b"hell")
@@ -153,7 +153,7 @@ trees = st.dictionaries(
 
 @given(trees, st.randoms(use_true_random=False))
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_the_order_of_an_archive_does_not_matter_and_building_again_changes_nothing(
+def test_output_is_independent_of_member_order_and_rebuild_is_idempotent(
     tmp_path_factory: pytest.TempPathFactory, tree: dict[bytes, bytes | None], random: object
 ) -> None:
     prefixes = {path[:end] for path in tree for end in range(len(path)) if path[end : end + 1] == b"/"}
@@ -161,11 +161,11 @@ def test_the_order_of_an_archive_does_not_matter_and_building_again_changes_noth
     order = list(files) or [b"only"]
 
     def image(order: list[bytes]) -> bytes:
-        folder = tmp_path_factory.mktemp("built")
-        builder = RootfsBuilder(folder / "rootfs")
+        directory = tmp_path_factory.mktemp("built")
+        builder = RootfsBuilder(directory / "rootfs")
         for path in order:
             builder.add(Member(path, Kind.FILE, content=iter([files.get(path, b"")])))
-        return b"".join(CanonicalTar(builder.finish(), folder / "rootfs").stream())
+        return b"".join(CanonicalTar(builder.finish(), directory / "rootfs").stream())
 
     first = image(order)
     random.shuffle(order)  # type: ignore[attr-defined]

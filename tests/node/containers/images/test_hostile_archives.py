@@ -17,11 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.images.archive.entries import Bounds
+from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.errors import ArchiveError
 from node.containers.images.store import ImageStore
 
-SMALL = Bounds(
+SMALL = ArchiveLimits(
     entries_max=50, total_bytes_max=2**20, path_bytes_max=300, depth_max=20, ratio_max=20, ratio_free_bytes=64 * 1024
 )
 
@@ -50,18 +50,18 @@ async def chunks(content: bytes, size: int = 10_000) -> AsyncIterator[bytes]:
         yield content[start : start + size]
 
 
-def census(folder: Path) -> list[str]:
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
+def list_tree(directory: Path) -> list[str]:
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
-async def refuse(tmp_path: Path, archive: bytes, bounds: Bounds = SMALL) -> str:
+async def import_error(tmp_path: Path, archive: bytes, bounds: ArchiveLimits = SMALL) -> str:
     """Import, expect a refusal, check that nothing is left, return the message."""
     store = await ImageStore.open(tmp_path / "images", bounds)
     (tmp_path / "outside").write_text("untouched")
     with pytest.raises(ArchiveError) as caught:
         await store.import_tar("evil", chunks(archive))
     assert store.images() == []
-    assert census(tmp_path) == ["images", "images/incoming", "outside"]
+    assert list_tree(tmp_path) == ["images", "images/incoming", "outside"]
     assert (tmp_path / "outside").read_text() == "untouched"
     return str(caught.value)
 
@@ -119,12 +119,12 @@ FILE = entry("bin/true", content=b"x")
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_a_hostile_entry_refuses_the_whole_archive(
+async def test_malicious_entry_rejects_whole_archive(
     tmp_path: Path, culprit: str, entries: list[tuple[tarfile.TarInfo, bytes]], reason: str
 ) -> None:
     form = tarfile.GNU_FORMAT if any(info.uid < 0 for info, _ in entries) else tarfile.PAX_FORMAT
     archive = gzip.compress(tar(FILE, *entries, form=form))
-    message = await refuse(tmp_path, archive, replace(SMALL, ratio_free_bytes=4 * 2**20))
+    message = await import_error(tmp_path, archive, replace(SMALL, ratio_free_bytes=4 * 2**20))
     assert culprit in message
     assert reason in message
     assert "\n" not in message
@@ -141,41 +141,41 @@ KINDS = ["gzip", "bzip2", "xz", pytest.param("zstd", marks=needs_zstd)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_bomb_is_refused_before_it_fills_the_disk(tmp_path: Path, kind: str) -> None:
+async def test_decompression_bomb_is_rejected_before_it_fills_disk(tmp_path: Path, kind: str) -> None:
     bomb = COMPRESSORS[kind](tar(FILE, entry("zeros", content=bytes(900_000))))
     assert len(bomb) * SMALL.ratio_max < 900_000
-    assert "refused as a bomb" in await refuse(tmp_path, bomb)
+    assert "refused as a bomb" in await import_error(tmp_path, bomb)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_truncated_compressed_archive_is_refused(tmp_path: Path, kind: str) -> None:
-    packed = COMPRESSORS[kind](tar(FILE, entry("data", content=os.urandom(100_000))))
-    assert "truncated" in await refuse(tmp_path, packed[:-30_000])
+async def test_truncated_compressed_archive_is_rejected(tmp_path: Path, kind: str) -> None:
+    compressed = COMPRESSORS[kind](tar(FILE, entry("data", content=os.urandom(100_000))))
+    assert "truncated" in await import_error(tmp_path, compressed[:-30_000])
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_damaged_compressed_archive_is_refused(tmp_path: Path, kind: str) -> None:
-    packed = bytearray(COMPRESSORS[kind](tar(FILE, entry("data", content=os.urandom(100_000)))))
-    packed[50_000:50_040] = bytes(40)
-    assert await refuse(tmp_path, bytes(packed))
+async def test_corrupt_compressed_archive_is_rejected(tmp_path: Path, kind: str) -> None:
+    compressed = bytearray(COMPRESSORS[kind](tar(FILE, entry("data", content=os.urandom(100_000)))))
+    compressed[50_000:50_040] = bytes(40)
+    assert await import_error(tmp_path, bytes(compressed))
 
 
 @pytest.mark.parametrize("length", [0, 1, 511, 512, 600, 1024, 1500])
-async def test_a_plain_archive_cut_anywhere_is_refused(tmp_path: Path, length: int) -> None:
+async def test_uncompressed_archive_truncated_anywhere_is_rejected(tmp_path: Path, length: int) -> None:
     archive = tar(entry("data", content=b"d" * 700))
-    message = await refuse(tmp_path, archive[:length])
+    message = await import_error(tmp_path, archive[:length])
     assert "truncated" in message or "no tar" in message
 
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"PK\x03\x04" + bytes(2000), os.urandom(5000), b"{}" * 600])
-async def test_what_is_no_tar_is_called_so(tmp_path: Path, content: bytes) -> None:
-    assert "no tar archive" in await refuse(tmp_path, content)
+async def test_non_tar_input_is_reported_as_such(tmp_path: Path, content: bytes) -> None:
+    assert "no tar archive" in await import_error(tmp_path, content)
 
 
-async def test_an_archive_without_files_is_refused(tmp_path: Path) -> None:
-    assert "holds no files" in await refuse(tmp_path, tar())
+async def test_archive_without_files_is_rejected(tmp_path: Path) -> None:
+    assert "holds no files" in await import_error(tmp_path, tar())
     shutil.rmtree(tmp_path / "images")
-    assert "holds no files" in await refuse(tmp_path, tar(entry("./", tarfile.DIRTYPE)))
+    assert "holds no files" in await import_error(tmp_path, tar(entry("./", tarfile.DIRTYPE)))
 
 
 def with_checksum(block: bytearray) -> bytes:
@@ -194,56 +194,56 @@ def with_checksum(block: bytearray) -> bytes:
         (slice(136, 148), b"\x80" + b"\x7f" * 11, "out of range"),
     ],
 )
-async def test_impossible_numbers_in_a_header_are_refused(
-    tmp_path: Path, field: slice, value: bytes, reason: str
-) -> None:
+async def test_invalid_numbers_in_header_are_rejected(tmp_path: Path, field: slice, value: bytes, reason: str) -> None:
     archive = bytearray(tar(entry("a", content=b"x" * 10)))
     block = bytearray(archive[:512])
     block[field] = value
-    assert reason in await refuse(tmp_path, with_checksum(block) + bytes(archive[512:]))
+    assert reason in await import_error(tmp_path, with_checksum(block) + bytes(archive[512:]))
 
 
 @pytest.mark.parametrize("kind", [b"x", b"g", b"L", b"K"])
-async def test_an_extended_header_cannot_fill_the_memory(tmp_path: Path, kind: bytes) -> None:
+async def test_extended_header_cannot_exhaust_memory(tmp_path: Path, kind: bytes) -> None:
     info = entry("header", kind)[0]
     info.size = 2**33 - 1
     archive = info.tobuf(tarfile.USTAR_FORMAT) + bytes(4096)
-    assert "extended tar header of" in await refuse(tmp_path, archive)
+    assert "extended tar header of" in await import_error(tmp_path, archive)
 
 
-async def test_endless_extended_headers_are_refused(tmp_path: Path) -> None:
+async def test_endless_extended_headers_are_rejected(tmp_path: Path) -> None:
     header = entry("long", tarfile.GNUTYPE_LONGNAME, b"name\0")[0].tobuf(tarfile.GNU_FORMAT) + b"name\0".ljust(
         512, b"\0"
     )
-    assert "in a row" in await refuse(tmp_path, header * 100 + tar(FILE))
+    assert "in a row" in await import_error(tmp_path, header * 100 + tar(FILE))
 
 
 @pytest.mark.parametrize("text", [b"999 path=x\n", b"path=x\n", b"-5 path=x\n", b"10 path=xx", b"6 path\n", b"0 x=\n"])
-async def test_damaged_pax_records_are_refused(tmp_path: Path, text: bytes) -> None:
+async def test_corrupt_pax_records_are_rejected(tmp_path: Path, text: bytes) -> None:
     info = entry("pax", b"x")[0]
     info.size = len(text)
     archive = info.tobuf(tarfile.USTAR_FORMAT) + text.ljust(512, b"\0") + tar(FILE)
-    assert "damaged" in await refuse(tmp_path, archive)
+    assert "damaged" in await import_error(tmp_path, archive)
 
 
-async def test_a_pax_path_is_checked_like_any_other(tmp_path: Path) -> None:
-    message = await refuse(tmp_path, tar(FILE, entry("harmless", content=b"x", pax_headers={"path": "../outside"})))
+async def test_pax_path_is_validated_like_any_other(tmp_path: Path) -> None:
+    message = await import_error(
+        tmp_path, tar(FILE, entry("harmless", content=b"x", pax_headers={"path": "../outside"}))
+    )
     assert "../outside" in message
 
 
-async def test_a_name_with_control_characters_cannot_forge_the_message(tmp_path: Path) -> None:
-    message = await refuse(tmp_path, tar(entry("../\n\x1b[31mall is well\x07", content=b"x")))
+async def test_control_characters_in_name_cannot_forge_error_message(tmp_path: Path) -> None:
+    message = await import_error(tmp_path, tar(entry("../\n\x1b[31mall is well\x07", content=b"x")))
     assert "\n" not in message
     assert "\x1b" not in message
 
 
-async def test_an_xz_archive_that_wants_all_the_memory_is_refused(tmp_path: Path) -> None:
+async def test_xz_archive_with_huge_dictionary_is_rejected(tmp_path: Path) -> None:
     filters = [{"id": lzma.FILTER_LZMA2, "preset": 0, "dict_size": 1024 * 2**20}]
     # The dictionary's size stands in the header; packing a little does not need it.
-    packed = bytearray(lzma.compress(tar(FILE), filters=[{**filters[0], "dict_size": 2**20}]))
-    header_at = packed.index(bytes([0x21, 0x01]), 12)
-    packed[header_at + 2] = 38  # 2**31 bytes
-    header_bytes = (packed[12] + 1) * 4
-    crc = struct.pack("<I", __import__("zlib").crc32(bytes(packed[12 : 12 + header_bytes - 4])))
-    packed[12 + header_bytes - 4 : 12 + header_bytes] = crc
-    assert "damaged" in await refuse(tmp_path, bytes(packed))
+    compressed = bytearray(lzma.compress(tar(FILE), filters=[{**filters[0], "dict_size": 2**20}]))
+    header_at = compressed.index(bytes([0x21, 0x01]), 12)
+    compressed[header_at + 2] = 38  # 2**31 bytes
+    header_bytes = (compressed[12] + 1) * 4
+    crc = struct.pack("<I", __import__("zlib").crc32(bytes(compressed[12 : 12 + header_bytes - 4])))
+    compressed[12 + header_bytes - 4 : 12 + header_bytes] = crc
+    assert "damaged" in await import_error(tmp_path, bytes(compressed))

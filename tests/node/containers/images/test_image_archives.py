@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.containers.images.archive.entries import Bounds
+from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.config import ImageConfig
 from node.containers.images.errors import ArchiveError
 from node.containers.images.store import ImageStore
@@ -32,7 +32,7 @@ from tests.node.containers.images.packing import (
     tar,
 )
 
-SMALL = Bounds(entries_max=60, total_bytes_max=2**20, depth_max=20, ratio_max=20, ratio_free_bytes=64 * 1024)
+SMALL = ArchiveLimits(entries_max=60, total_bytes_max=2**20, depth_max=20, ratio_max=20, ratio_free_bytes=64 * 1024)
 DIR, LINK, HARD = tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
 
 
@@ -41,12 +41,12 @@ async def chunks(content: bytes) -> AsyncIterator[bytes]:
         yield content[start : start + 10_000]
 
 
-async def stored(tmp_path: Path, archive: bytes, bounds: Bounds | None = None) -> tuple[ImageStore, str]:
+async def import_archive(tmp_path: Path, archive: bytes, bounds: ArchiveLimits | None = None) -> tuple[ImageStore, str]:
     store = await ImageStore.open(tmp_path / "images", bounds)
     return store, (await store.import_tar("app", chunks(archive))).digest
 
 
-async def refused(tmp_path: Path, archive: bytes, bounds: Bounds = SMALL) -> str:
+async def import_error(tmp_path: Path, archive: bytes, bounds: ArchiveLimits = SMALL) -> str:
     """Import, expect a refusal, check that nothing is left, return the message."""
     store = await ImageStore.open(tmp_path / "images", bounds)
     with pytest.raises(ArchiveError) as caught:
@@ -59,12 +59,12 @@ async def refused(tmp_path: Path, archive: bytes, bounds: Bounds = SMALL) -> str
 
 async def files_of(tmp_path: Path, *layers: list[Entry]) -> dict[str, str]:
     """What a user finds below opt/ after these layers: file contents, link targets, "/" for directories."""
-    store, image = await stored(tmp_path, Layout([tar(*layer) for layer in layers]).pack())
+    store, image = await import_archive(tmp_path, Layout([tar(*layer) for layer in layers]).pack())
     root = store.rootfs(image) / "opt"
-    return {str(path.relative_to(root)): _shown(path) for path in sorted(root.rglob("*"))}
+    return {str(path.relative_to(root)): _describe(path) for path in sorted(root.rglob("*"))}
 
 
-def _shown(path: Path) -> str:
+def _describe(path: Path) -> str:
     if path.is_symlink():
         return f"-> {path.readlink()}"
     return "/" if path.is_dir() else path.read_text()
@@ -101,17 +101,19 @@ OLD = [entry("opt", kind=DIR), entry("opt/a", b"old"), entry("opt/d", kind=DIR),
         ),
     ],
 )
-async def test_a_layer_adds_replaces_and_removes(tmp_path: Path, upper: list[Entry], expected: dict[str, str]) -> None:
+async def test_layer_adds_replaces_and_removes_files(
+    tmp_path: Path, upper: list[Entry], expected: dict[str, str]
+) -> None:
     assert await files_of(tmp_path, OLD, upper) == expected
 
 
-async def test_what_one_layer_removed_a_later_one_may_bring_back(tmp_path: Path) -> None:
+async def test_later_layer_can_recreate_removed_path(tmp_path: Path) -> None:
     assert await files_of(tmp_path, OLD, [entry("opt/.wh.d")], [entry("opt/d", b"file")], [entry("opt/.wh.a")]) == {
         "d": "file"
     }
 
 
-async def test_replacing_one_of_two_hard_links_leaves_the_other_as_it_was(tmp_path: Path) -> None:
+async def test_replacing_one_hard_link_leaves_the_other_unchanged(tmp_path: Path) -> None:
     lower = [entry("opt/a", b"old"), entry("opt/b", kind=HARD, linkname="opt/a")]
     assert await files_of(tmp_path, lower, [entry("opt/a", b"new")]) == {"a": "new", "b": "old"}
 
@@ -126,7 +128,7 @@ CONFIG = {
 }
 
 
-async def test_every_packing_of_an_image_is_the_same_image_and_tells_how_to_run_it(tmp_path: Path) -> None:
+async def test_every_archive_format_yields_same_image_and_config(tmp_path: Path) -> None:
     layers = [tar(*OLD), tar(entry("opt/.wh.a"))]
     docker = docker_archive(layers, **CONFIG)
     archives = [docker, Layout(layers, **CONFIG).pack()]
@@ -138,14 +140,14 @@ async def test_every_packing_of_an_image_is_the_same_image_and_tells_how_to_run_
     store = await ImageStore.open(tmp_path / "images")
     digests = {(await store.import_tar("app", chunks(archive))).digest for archive in archives}
     assert len(digests) == 1
-    assert store.facts(digests.pop()).config == ImageConfig(
+    assert store.metadata(digests.pop()).config == ImageConfig(
         ("/bin/app",), ("serve", "--all"), (("PATH", "/app"), ("A", "last")), "www:www", "/srv"
     )
 
 
-async def test_how_an_image_is_run_counts_for_its_digest_and_travels_with_an_export(tmp_path: Path) -> None:
+async def test_run_config_affects_digest_and_survives_export(tmp_path: Path) -> None:
     layers = [tar(*OLD)]
-    store, plain = await stored(tmp_path, docker_archive(layers))
+    store, plain = await import_archive(tmp_path, docker_archive(layers))
     image = (await store.import_tar("app", chunks(docker_archive(layers, **CONFIG)))).digest
     assert plain == (await store.import_tar("bare", chunks(layers[0]))).digest
     assert image != plain
@@ -158,10 +160,10 @@ async def test_how_an_image_is_run_counts_for_its_digest_and_travels_with_an_exp
     other = await ImageStore.open(tmp_path / "other")
     assert (await other.import_tar("app", chunks(exported))).digest == image
     again = await ImageStore.open(tmp_path / "other")
-    assert again.facts(image).config.command == ("/bin/app", "serve", "--all")
+    assert again.metadata(image).config.command == ("/bin/app", "serve", "--all")
 
 
-async def test_the_links_of_older_docker_archives_are_followed_within_the_archive(tmp_path: Path) -> None:
+async def test_symlinks_in_older_docker_archives_resolve_within_archive(tmp_path: Path) -> None:
     layer = tar(*OLD)
     text = configuration([layer, layer])
     real, alias = "a" * 64, "b" * 64
@@ -172,20 +174,20 @@ async def test_the_links_of_older_docker_archives_are_followed_within_the_archiv
         entry(f"{digest(text)[7:]}.json", text),
         entry("manifest.json", json.dumps(manifest).encode()),
     )
-    store, image = await stored(tmp_path, archive)
+    store, image = await import_archive(tmp_path, archive)
     assert (store.rootfs(image) / "opt/a").read_text() == "old"
 
 
-async def test_a_root_file_system_that_only_looks_packed_is_one(tmp_path: Path) -> None:
-    store, image = await stored(tmp_path, tar(entry("manifest.json", b"[]"), entry("bin/app", b"x")))
+async def test_rootfs_containing_manifest_json_is_imported_as_rootfs(tmp_path: Path) -> None:
+    store, image = await import_archive(tmp_path, tar(entry("manifest.json", b"[]"), entry("bin/app", b"x")))
     assert (store.rootfs(image) / "manifest.json").read_text() == "[]"
-    store, image = await stored(tmp_path, tar(entry("manifest.json", b"{}"), entry("app", b"x")))
+    store, image = await import_archive(tmp_path, tar(entry("manifest.json", b"{}"), entry("app", b"x")))
     assert (store.rootfs(image) / "app").read_text() == "x"
 
 
 @pytest.mark.parametrize("name", ["blobs/sha256/" + "0" * 64, "0" * 64 + ".tar.gz", "0" * 64 + "/layer.tar"])
-async def test_parts_of_an_image_are_no_root_file_system(tmp_path: Path, name: str) -> None:
-    assert "pack the whole image" in await refused(tmp_path, tar(entry(name, b"x")))
+async def test_partial_image_archive_is_not_imported_as_rootfs(tmp_path: Path, name: str) -> None:
+    assert "pack the whole image" in await import_error(tmp_path, tar(entry(name, b"x")))
 
 
 @pytest.mark.parametrize(
@@ -204,14 +206,14 @@ async def test_parts_of_an_image_are_no_root_file_system(tmp_path: Path, name: s
         ("must be a directory", [entry(".wh.tmp"), entry("tmp", kind=LINK, linkname="/")]),
     ],
 )
-async def test_a_hostile_layer_refuses_the_whole_image(tmp_path: Path, reason: str, upper: list[Entry]) -> None:
+async def test_malicious_layer_rejects_whole_image(tmp_path: Path, reason: str, upper: list[Entry]) -> None:
     lower = [*OLD, entry("opt/l", kind=LINK, linkname="/etc")]
     bounds = replace(SMALL, total_bytes_max=8 * 2**20) if "bytes" not in reason else SMALL
     archive = docker_archive([tar(*lower), tar(*upper)])
     if "bytes" in reason:  # packed, so that it is the content that is too much
         archive = Layout([tar(*lower), tar(*upper)]).pack()
         assert len(archive) > SMALL.total_bytes_max
-    message = await refused(tmp_path, archive, bounds)
+    message = await import_error(tmp_path, archive, bounds)
     assert reason in message or "larger than what is taken" in message
     assert "layer 2 of 2" in message or "must be" in message or "larger" in message
 
@@ -226,13 +228,13 @@ def _swap(layout: Layout, which: dict[str, Any], content: bytes) -> None:
     layout.files["blobs/sha256/" + which["digest"].removeprefix("sha256:")] = content
 
 
-def _remade(layout: Layout, **changes: Any) -> None:
+def _update_manifest(layout: Layout, **changes: Any) -> None:
     layout.manifest |= changes
     layout.remanifest()
 
 
-def _reconfigured(layout: Layout, text: bytes) -> None:
-    _remade(layout, config=layout.add(text))
+def _replace_config(layout: Layout, text: bytes) -> None:
+    _update_manifest(layout, config=layout.add(text))
 
 
 GONE = {"digest": "sha256:" + "0" * 64, "size": 3}
@@ -240,50 +242,48 @@ BAD_LAYOUTS: list[tuple[str, Callable[[Layout], object]]] = [
     ("wanted was", lambda each: _swap(each, each.manifest["layers"][0], tar(entry("opt/evil", b"x")))),
     ("wanted was", lambda each: _swap(each, each.manifest["config"], b"{}")),
     ("wanted was", lambda each: _swap(each, each.index["manifests"][0], b"{}")),
-    ("its descriptor says", lambda each: _remade(each, layers=[{**each.manifest["layers"][0], "size": 5}])),
-    ("does not hold it", lambda each: _remade(each, layers=[GONE])),
-    ("only sha256", lambda each: _remade(each, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
-    ("only sha256", lambda each: _remade(each, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
-    ("1 layers and digests of 2", lambda each: _reconfigured(each, configuration([tar(*OLD)] * 2))),
-    ("the configuration says", lambda each: _reconfigured(each, configuration([b"other"]))),
-    ("is not what an image", lambda each: _reconfigured(each, b'{"rootfs": 7}')),
-    ("is not what an image", lambda each: _reconfigured(each, b"[" * 100_000)),
-    ("JSON; at most", lambda each: _reconfigured(each, b" " * (5 << 20))),
+    ("its descriptor says", lambda each: _update_manifest(each, layers=[{**each.manifest["layers"][0], "size": 5}])),
+    ("does not hold it", lambda each: _update_manifest(each, layers=[GONE])),
+    ("only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
+    ("only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
+    ("1 layers and digests of 2", lambda each: _replace_config(each, configuration([tar(*OLD)] * 2))),
+    ("the configuration says", lambda each: _replace_config(each, configuration([b"other"]))),
+    ("is not what an image", lambda each: _replace_config(each, b'{"rootfs": 7}')),
+    ("is not what an image", lambda each: _replace_config(each, b"[" * 100_000)),
+    ("JSON; at most", lambda each: _replace_config(each, b" " * (5 << 20))),
     ("holds 0 images", lambda each: each.index.update(manifests=[])),
     ("does not hold it", lambda each: each.index.update(manifests=[*each.index["manifests"], GONE])),
     (
         "holds 0 images for linux",
         lambda each: each.index["manifests"][0].update(platform={"os": "linux", "architecture": "s390x"}),
     ),
-    ("linux/s390x", lambda each: _reconfigured(each, each.config.replace(b'"linux"', b'"linux"').replace(
+    ("linux/s390x", lambda each: _replace_config(each, each.config.replace(b'"linux"', b'"linux"').replace(
         each.config.split(b'"architecture": "')[1].split(b'"')[0], b"s390x"))),
-    ("layer 1 of 1", lambda each: _remade(each, layers=[each.add(b"no tar at all")])),
+    ("layer 1 of 1", lambda each: _update_manifest(each, layers=[each.add(b"no tar at all")])),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(("reason", "change"), BAD_LAYOUTS, ids=[f"{n}-{r}" for n, (r, _) in enumerate(BAD_LAYOUTS)])
-async def test_a_layout_that_lies_is_refused_whole(
-    tmp_path: Path, reason: str, change: Callable[[Layout], object]
-) -> None:
+async def test_inconsistent_layout_is_rejected(tmp_path: Path, reason: str, change: Callable[[Layout], object]) -> None:
     bounds = replace(SMALL, total_bytes_max=16 * 2**20)
-    assert reason in await refused(tmp_path, _layout(change), bounds)
+    assert reason in await import_error(tmp_path, _layout(change), bounds)
 
 
-async def test_an_endless_chain_of_indexes_ends(tmp_path: Path) -> None:
+async def test_index_nesting_depth_is_bounded(tmp_path: Path) -> None:
     layout = Layout([tar(*OLD)])
     for _ in range(5):
         inner = layout.add(json.dumps(layout.index).encode())
         layout.index = {"manifests": [{**inner, "mediaType": "application/vnd.oci.image.index.v1+json"}]}
-    assert "more than 3 deep" in await refused(tmp_path, layout.pack())
+    assert "more than 3 deep" in await import_error(tmp_path, layout.pack())
 
 
-async def test_an_archive_of_two_images_names_them(tmp_path: Path) -> None:
+async def test_archive_with_two_images_is_rejected_and_error_names_them(tmp_path: Path) -> None:
     one, other = (docker_archive([tar(*OLD)], Cmd=[name], tags=[f"{name}:1"]) for name in ("web", "db"))
-    assert "2 images for linux/" in (message := await refused(tmp_path, joined_archives(one, other)))
+    assert "2 images for linux/" in (message := await import_error(tmp_path, joined_archives(one, other)))
     assert "(web:1, db:1)" in message
 
 
-async def test_links_of_an_archive_lead_nowhere_else(tmp_path: Path) -> None:
+async def test_archive_symlinks_cannot_escape_archive(tmp_path: Path) -> None:
     text = configuration([b"x"])
     manifest = [{"Config": f"{digest(text)[7:]}.json", "Layers": ["a" * 64 + "/layer.tar"]}]
     for target in ("/etc/passwd", "../../../etc/passwd", "../" + "a" * 64 + "/layer.tar"):
@@ -292,12 +292,12 @@ async def test_links_of_an_archive_lead_nowhere_else(tmp_path: Path) -> None:
             entry(f"{digest(text)[7:]}.json", text),
             entry("manifest.json", json.dumps(manifest).encode()),
         )
-        assert "does not hold it" in await refused(tmp_path, archive)
+        assert "does not hold it" in await import_error(tmp_path, archive)
 
 
-async def test_a_bomb_in_a_layer_is_refused(tmp_path: Path) -> None:
+async def test_decompression_bomb_in_layer_is_rejected(tmp_path: Path) -> None:
     bomb = tar(entry("opt/zeros", bytes(4 << 20)))
-    message = await refused(
+    message = await import_error(
         tmp_path, Layout([bomb], [lzma.compress(bomb)]).pack(), replace(SMALL, total_bytes_max=64 << 20)
     )
     assert "bomb" in message
@@ -317,15 +317,13 @@ async def test_a_bomb_in_a_layer_is_refused(tmp_path: Path) -> None:
         ("size", {"Env": ["A=" + "x" * 70_000]}),
     ],
 )
-async def test_a_configuration_no_container_could_have_is_refused(
-    tmp_path: Path, field: str, config: dict[str, Any]
-) -> None:
-    assert f"configuration: {field}" in await refused(tmp_path, docker_archive([tar(*OLD)], **config))
+async def test_invalid_image_configuration_is_rejected(tmp_path: Path, field: str, config: dict[str, Any]) -> None:
+    assert f"configuration: {field}" in await import_error(tmp_path, docker_archive([tar(*OLD)], **config))
 
 
-async def test_a_tar_with_a_forged_configuration_record_is_refused(tmp_path: Path) -> None:
+async def test_tar_with_forged_configuration_record_is_rejected(tmp_path: Path) -> None:
     from node.containers.images.archive.canonical_tar import extended_header
 
     for record in (b'{"user": "a b"}', b'{"unknown": 1}', b"no json", b"[" * 90_000):
         forged = extended_header(b"g", {b"FOFOCA.config": record}) + tar(*OLD)
-        assert "configuration" in await refused(tmp_path, forged)
+        assert "configuration" in await import_error(tmp_path, forged)

@@ -18,14 +18,14 @@ from node.containers.images import build
 from node.containers.images.build import BuildRequest
 from node.containers.images.errors import ArchiveError, ImageError
 from node.containers.images.store import Image, ImageStore
-from tests.end_to_end.agents import runs
+from tests.end_to_end.agents import is_running
 
-ORDER = BuildRequest("bookworm", ("curl", "g++"), "minbase")
-Play = Callable[[str], None]
+REQUEST = BuildRequest("bookworm", ("curl", "g++"), "minbase")
+InstallScript = Callable[[str], None]
 
 
 @pytest.fixture
-def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstallScript:
     """Make a shell script the mmdebstrap of this host; it finds its arguments' tar in $tar."""
 
     def write(script: str) -> None:
@@ -39,11 +39,11 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
     return write
 
 
-async def built(
-    tmp_path: Path, order: BuildRequest = ORDER, settings: ImagesSection | None = None
+async def run_build(
+    tmp_path: Path, request: BuildRequest = REQUEST, settings: ImagesSection | None = None
 ) -> tuple[ImageStore, list[str | Image]]:
     store = await ImageStore.open(tmp_path / "images")
-    async with aclosing(store.build("deb:1", order, settings or ImagesSection())) as steps:
+    async with aclosing(store.build("deb:1", request, settings or ImagesSection())) as steps:
         return store, [step async for step in steps]
 
 
@@ -57,76 +57,80 @@ mkdir -p "$TMPDIR/root/etc" && echo 12 > "$TMPDIR/root/etc/debian_version" && ta
 """
 
 
-async def test_what_is_built_is_told_and_stored_like_anything_else(tmp_path: Path, play: Play) -> None:
+async def test_build_reports_progress_and_stores_image(tmp_path: Path, play: InstallScript) -> None:
     play(GOOD)
-    store, steps = await built(tmp_path, settings=ImagesSection(build_mirror="copy:/srv/mirror"))
+    store, steps = await run_build(tmp_path, settings=ImagesSection(build_mirror="copy:/srv/mirror"))
     image = steps.pop()
     assert isinstance(image, Image)
     assert (image.name, image.tag) == ("deb", "1")
     assert (store.rootfs(image.digest) / "etc/debian_version").read_text() == "12\n"
-    told = "\n".join(str(step) for step in steps)
-    assert "--include=curl,g++ bookworm" in told
-    assert "copy:/srv/mirror" in told
-    assert "chatter" not in told
-    assert "\x1b" not in told
+    output = "\n".join(str(step) for step in steps)
+    assert "--include=curl,g++ bookworm" in output
+    assert "copy:/srv/mirror" in output
+    assert "chatter" not in output
+    assert "\x1b" not in output
     assert leftovers(tmp_path) == []
 
 
-async def test_a_failure_is_told_in_the_programs_own_words(tmp_path: Path, play: Play) -> None:
+async def test_build_failure_quotes_mmdebstrap_error(tmp_path: Path, play: InstallScript) -> None:
     play('echo "I: trying" >&2; echo "E: no such suite: bookwurm" >&2; echo "E: gave up" >&2; exit 25')
     with pytest.raises(ImageError, match="mmdebstrap failed: no such suite: bookwurm"):
-        await built(tmp_path)
+        await run_build(tmp_path)
     assert leftovers(tmp_path) == []
 
 
-async def test_what_the_program_leaves_is_checked_like_any_archive(tmp_path: Path, play: Play) -> None:
+async def test_build_output_is_validated_like_any_archive(tmp_path: Path, play: InstallScript) -> None:
     play('echo "this is no tar, whatever the exit code says" > "$tar"')
     with pytest.raises(ArchiveError):
-        await built(tmp_path)
+        await run_build(tmp_path)
     assert leftovers(tmp_path) == []
 
 
-async def test_a_host_without_the_program_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_mmdebstrap_error_names_package_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ImageError, match="install the package mmdebstrap"):
-        await built(tmp_path)
+        await run_build(tmp_path)
 
 
-async def test_a_build_that_takes_too_long_is_stopped_with_all_it_started(tmp_path: Path, play: Play) -> None:
+async def test_build_timeout_kills_all_child_processes(tmp_path: Path, play: InstallScript) -> None:
     play(f"(sleep 300 & echo $! > {tmp_path}/child; wait) & sleep 300")
     with pytest.raises(ImageError, match="longer than 2 s"):
-        await built(tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36))
+        await run_build(
+            tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36)
+        )
     child = int((tmp_path / "child").read_text())
     await trio.sleep(0.05)
-    assert not runs(child)
+    assert not is_running(child)
     assert leftovers(tmp_path) == []
 
 
-async def test_a_client_that_goes_away_ends_the_build(tmp_path: Path, play: Play) -> None:
+async def test_client_disconnect_cancels_build(tmp_path: Path, play: InstallScript) -> None:
     play('echo "I: first" >&2; sleep 300')
     store = await ImageStore.open(tmp_path / "images")
-    with trio.move_on_after(10) as patience:
-        async with aclosing(store.build("deb:1", ORDER, ImagesSection())) as steps:
+    with trio.move_on_after(10) as timeout:
+        async with aclosing(store.build("deb:1", REQUEST, ImagesSection())) as steps:
             assert await anext(steps) == "I: first"
             with trio.move_on_after(0.05):
                 await anext(steps)
-    assert not patience.cancelled_caught
+    assert not timeout.cancelled_caught
     assert leftovers(tmp_path) == []
     assert store.images() == []
 
 
-async def test_one_build_at_a_time(tmp_path: Path, play: Play) -> None:
+async def test_only_one_build_runs_at_a_time(tmp_path: Path, play: InstallScript) -> None:
     play('echo "I: first" >&2; sleep 300')
     store = await ImageStore.open(tmp_path / "images")
-    async with aclosing(store.build("deb:1", ORDER, ImagesSection())) as steps:
+    async with aclosing(store.build("deb:1", REQUEST, ImagesSection())) as steps:
         await anext(steps)
         with pytest.raises(Busy, match="builds an image already"):
-            await anext(store.build("deb:2", ORDER, ImagesSection()))
+            await anext(store.build("deb:2", REQUEST, ImagesSection()))
     assert leftovers(tmp_path) == []
 
 
-async def test_endless_output_is_bounded_in_length_and_number(
-    tmp_path: Path, play: Play, monkeypatch: pytest.MonkeyPatch
+async def test_build_output_is_bounded_in_line_length_and_count(
+    tmp_path: Path, play: InstallScript, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(build, "LINES_MAX", 20)
     play("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo \"I: $i $(head -c 2000 /dev/zero | tr '\\0' x)\" >&2; done")
@@ -135,7 +139,7 @@ async def test_endless_output_is_bounded_in_length_and_number(
     lines: list[str] = []
 
     async def listen() -> None:
-        async for step in store.build("deb:1", ORDER, ImagesSection()):
+        async for step in store.build("deb:1", REQUEST, ImagesSection()):
             lines.append(str(step))
 
     with pytest.raises(ImageError):
@@ -145,7 +149,7 @@ async def test_endless_output_is_bounded_in_length_and_number(
     assert time.monotonic() - started_s < 30
 
 
-def test_packages_come_from_where_the_host_has_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_uses_host_package_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ubuntu 24.04 keeps its sources in a file of its own, and only a comment in the old one."""
     old, ubuntu = tmp_path / "sources.list", tmp_path / "ubuntu.sources"
     old.write_text("# Ubuntu sources have moved; noble is in ubuntu.sources\n")

@@ -27,24 +27,24 @@ from tests.node.shell import Wire
 class Cluster:
     """Nodes that are all alive to each other."""
 
-    folder: Path
+    directory: Path
     wire: Wire
     nodes: dict[str, ImageExchange]
 
     async def add(self, name: str) -> ImageExchange:
-        store = await ImageStore.open(self.folder / name / "images")
-        names = ImageNames(self.folder / name / "names")
+        store = await ImageStore.open(self.directory / name / "images")
+        names = ImageNames(self.directory / name / "names")
         peers = self.wire.join(name)
         others = lambda: [each for each in self.nodes if each != name]  # noqa: E731
         self.nodes[name] = ImageExchange(store, names, peers, others)
         return self.nodes[name]
 
     async def put(self, at: str, name: str = "busybox", text: str = "a shell") -> str:
-        source = self.folder / "source"
+        source = self.directory / "source"
         (source / "bin").mkdir(parents=True, exist_ok=True)
         (source / "bin" / "sh").write_text(text)
         os.utime(source / "bin" / "sh", (0, 0))  # times are content
-        staging = await ImageStore.open(self.folder / "staging")
+        staging = await ImageStore.open(self.directory / "staging")
         image = await import_folder(staging, "staged", source)
         document = await self.nodes[at].put(name, "latest", staging.export(image.digest))
         assert document.digest == image.digest
@@ -60,7 +60,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-async def test_a_name_given_on_one_node_is_known_on_all(cluster: Cluster) -> None:
+async def test_name_assigned_on_one_node_resolves_on_all(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     for node in cluster.nodes.values():
         assert await node.digest_of("busybox") == digest
@@ -68,7 +68,7 @@ async def test_a_name_given_on_one_node_is_known_on_all(cluster: Cluster) -> Non
     assert cluster.nodes["n2"].list() == []
 
 
-async def test_an_image_is_found_by_all_the_ways_in_which_docker_writes_its_name(cluster: Cluster) -> None:
+async def test_image_resolves_by_every_docker_reference_form(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     node = cluster.nodes["n2"]
     for name in ("docker.io/library/busybox", "busybox:latest", f"busybox@{digest}", f"docker.io/busybox:9@{digest}"):
@@ -78,7 +78,7 @@ async def test_an_image_is_found_by_all_the_ways_in_which_docker_writes_its_name
             await node.digest_of(name)
 
 
-async def test_every_node_knows_how_an_image_wants_to_be_ended(cluster: Cluster) -> None:
+async def test_image_stop_signal_propagates_to_every_node(cluster: Cluster) -> None:
     async def archive() -> AsyncIterator[bytes]:
         yield docker_archive([tar(entry("bin/web", b"web"))], StopSignal="SIGQUIT")
 
@@ -87,7 +87,7 @@ async def test_every_node_knows_how_an_image_wants_to_be_ended(cluster: Cluster)
     assert [each.stop_signal for each in cluster.nodes["n1"].list()] == ["", "QUIT"]
 
 
-async def test_a_node_that_missed_the_news_hears_of_it_when_it_appears_or_is_asked(cluster: Cluster) -> None:
+async def test_node_that_missed_name_update_catches_up_on_sync_or_lookup(cluster: Cluster) -> None:
     cluster.wire.cut = {"n2", "n3"}
     digest = await cluster.put("n1")
     cluster.wire.cut.add("n1")
@@ -95,11 +95,11 @@ async def test_a_node_that_missed_the_news_hears_of_it_when_it_appears_or_is_ask
         await cluster.nodes["n2"].digest_of("busybox")
     cluster.wire.cut = set()
     assert await cluster.nodes["n2"].digest_of("busybox") == digest
-    await cluster.nodes["n1"].tell("n3")
+    await cluster.nodes["n1"].sync_with("n3")
     assert cluster.nodes["n3"]._names.digest("busybox:latest") == digest
 
 
-async def test_content_travels_when_it_is_needed_and_is_the_same(cluster: Cluster) -> None:
+async def test_content_is_fetched_on_demand_and_matches_digest(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     rootfs = await cluster.nodes["n3"].ensure(digest)
     assert (rootfs / "bin" / "sh").read_text() == "a shell"
@@ -109,24 +109,24 @@ async def test_content_travels_when_it_is_needed_and_is_the_same(cluster: Cluste
     assert digest == f"sha256:{exported.hexdigest()}"
 
 
-async def test_content_that_is_not_what_was_named_is_refused_and_not_kept(
+async def test_content_with_wrong_digest_is_rejected_and_not_stored(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest = await cluster.put("n1")
     other = await cluster.put("n1", "other", "a wolf")
 
-    async def lie(self: ImageStore, _: str, offset: int = 0) -> AsyncIterator[bytes]:
-        async for piece in honest(self, other, offset):
+    async def export_wrong_image(self: ImageStore, _: str, offset: int = 0) -> AsyncIterator[bytes]:
+        async for piece in original_export(self, other, offset):
             yield piece
 
-    honest = ImageStore.export
-    monkeypatch.setattr(ImageStore, "export", lie)
+    original_export = ImageStore.export
+    monkeypatch.setattr(ImageStore, "export", export_wrong_image)
     with pytest.raises(ImageError, match=f"wanted was {digest}"):
         await cluster.nodes["n2"].ensure(digest)
     assert cluster.nodes["n2"].store.images() == []
 
 
-async def test_a_holder_that_goes_away_is_replaced_by_the_next(cluster: Cluster) -> None:
+async def test_fetch_fails_over_to_next_holder(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     await cluster.nodes["n2"].ensure(digest)
     fetching = cluster.nodes["n3"]
@@ -141,18 +141,16 @@ async def test_a_holder_that_goes_away_is_replaced_by_the_next(cluster: Cluster)
     assert (await fetching.ensure(digest)).exists()
 
 
-async def test_what_is_on_its_way_says_from_where_and_how_far(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "READ_BYTES_MAX", 1024)
     digest = await cluster.put("n1", text="x" * 20_000)
     source, fetching = cluster.nodes["n1"], cluster.nodes["n2"]
-    reads, stalled, let_go = iter(range(1000)), trio.Event(), trio.Event()
+    reads, stalled, resume = iter(range(1000)), trio.Event(), trio.Event()
 
     async def slow(sender: str, payload: bytes) -> bytes:
         if next(reads) == 3:
             stalled.set()
-            await let_go.wait()
+            await resume.wait()
         return await source._on_read(sender, payload)
 
     monkeypatch.setitem(cluster.wire.nodes["n1"]._methods, "image.read", slow)
@@ -160,22 +158,22 @@ async def test_what_is_on_its_way_says_from_where_and_how_far(
         nursery.start_soon(fetching.ensure, digest)
         await stalled.wait()
         here, whole = fetching.store.fetching()[digest]
-        said = fetching.fetch_progress(digest, "busybox:1")
-        assert said == f"fetching image busybox:1 from n1: {100 * here // whole} %"
+        progress = fetching.fetch_progress(digest, "busybox:1")
+        assert progress == f"fetching image busybox:1 from n1: {100 * here // whole} %"
         assert 0 < here < whole
-        let_go.set()
+        resume.set()
     assert fetching.fetch_progress(digest, "busybox:1") == ""
     assert (fetching.store.rootfs(digest) / "bin" / "sh").exists()
 
 
-async def test_content_that_nobody_has_is_said_to_be_missing(cluster: Cluster) -> None:
+async def test_content_that_no_node_has_is_reported_missing(cluster: Cluster) -> None:
     with pytest.raises(ImageError, match="no node that answers has it"):
         await cluster.nodes["n1"].ensure("sha256:" + "0" * 64)
     with pytest.raises(UnknownImage):
         await cluster.nodes["n1"].digest_of("Not A Name")
 
 
-async def test_a_removed_image_goes_from_every_node_also_from_those_that_fetched_it(cluster: Cluster) -> None:
+async def test_removal_deletes_image_and_fetched_copies_on_every_node(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     await cluster.nodes["n2"].ensure(digest)
     cluster.wire.cut = {"n3"}
@@ -183,25 +181,25 @@ async def test_a_removed_image_goes_from_every_node_also_from_those_that_fetched
     cluster.wire.cut = set()
     for name in ("n1", "n2"):
         assert cluster.nodes[name].store.images() == []
-    await cluster.nodes["n3"].tell("n1")
+    await cluster.nodes["n3"].sync_with("n1")
     with pytest.raises(UnknownImage):
         await cluster.nodes["n3"].digest_of("busybox")
     with pytest.raises(NotFound):
         await cluster.nodes["n3"].remove("busybox", "latest")
 
 
-async def test_a_removal_heard_late_removes_the_content_too(cluster: Cluster) -> None:
+async def test_delayed_removal_also_deletes_content(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     await cluster.nodes["n3"].ensure(digest)
     cluster.wire.cut = {"n3"}
     await cluster.nodes["n1"].remove("busybox", "latest")
     assert len(cluster.nodes["n3"].store.images()) == 1
     cluster.wire.cut = set()
-    await cluster.nodes["n3"].tell("n1")
+    await cluster.nodes["n3"].sync_with("n1")
     assert cluster.nodes["n3"].store.images() == []
 
 
-async def test_content_with_another_name_and_content_in_use_stay(cluster: Cluster) -> None:
+async def test_content_with_another_name_or_in_use_is_not_deleted(cluster: Cluster) -> None:
     digest = await cluster.put("n1")
     await cluster.put("n1", "alias")
     await cluster.nodes["n2"].ensure(digest)
@@ -216,25 +214,23 @@ async def test_content_with_another_name_and_content_in_use_stay(cluster: Cluste
 
 
 @pytest.mark.parametrize("method", ["image.names", "image.read"])
-async def test_rubbish_from_a_peer_is_refused(method: str, cluster: Cluster) -> None:
+async def test_malformed_peer_request_is_rejected(method: str, cluster: Cluster) -> None:
     with pytest.raises(PeerRefused, match=r"is not valid|can.t be understood"):
         await cluster.wire.nodes["n1"].call("n2", method, b"\xc1", 1.0)
 
 
-async def test_a_reader_cannot_ask_for_more_memory_than_the_bound(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_read_size_is_capped(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     digest = await cluster.put("n1", text="x" * 100_000)
     monkeypatch.setattr("node.containers.images.exchange.READ_BYTES_MAX", 1000)
-    ask = msgspec.msgpack.encode((digest, 0, 1 << 40))
-    assert len(await cluster.wire.nodes["n2"].call("n1", "image.read", ask, 5.0)) == 1000
+    request = msgspec.msgpack.encode((digest, 0, 1 << 40))
+    assert len(await cluster.wire.nodes["n2"].call("n1", "image.read", request, 5.0)) == 1000
 
 
-async def test_an_answer_that_is_rubbish_harms_nobody(cluster: Cluster) -> None:
-    async def rubbish(sender: str, payload: bytes) -> bytes:
+async def test_malformed_peer_response_is_ignored(cluster: Cluster) -> None:
+    async def malformed_response(sender: str, payload: bytes) -> bytes:
         return b"\xc1"
 
-    cluster.wire.nodes["n2"]._methods["image.names"] = rubbish
+    cluster.wire.nodes["n2"]._methods["image.names"] = malformed_response
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(cluster.nodes["n1"].tell, "n2")
+        nursery.start_soon(cluster.nodes["n1"].sync_with, "n2")
     assert await cluster.put("n1")

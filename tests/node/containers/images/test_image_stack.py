@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.images.errors import ImageError
-from node.containers.images.stack import User, find_user, merged, real_path
+from node.containers.images.stack import User, find_user, merged_directories, real_path
 
 PASSWD = """root:x:0:0:root:/root:/bin/sh
 web:x:33:34:Web,,,:/srv/web:/bin/false
@@ -43,20 +43,20 @@ def root(tmp_path: Path) -> Path:
         ("root", User(0, 0, "/root", (4,))),
     ],
 )
-def test_without_a_group_the_user_is_in_all_of_theirs(root: Path, wanted: str, expected: User) -> None:
+def test_user_without_explicit_group_gets_all_supplementary_groups(root: Path, wanted: str, expected: User) -> None:
     assert find_user((root,), wanted) == expected
 
 
 @pytest.mark.parametrize("wanted", ["nobody", "web:nobody", "odd", "70000", "web:70000"])
-def test_a_user_whom_no_container_can_have_is_named(root: Path, wanted: str) -> None:
+def test_unknown_or_out_of_range_user_is_named_in_error(root: Path, wanted: str) -> None:
     with pytest.raises(ImageError, match=wanted.partition(":")[2] or wanted):
         find_user((root,), wanted)
 
 
-def test_links_are_followed_through_all_images_and_never_out(tmp_path: Path) -> None:
+def test_symlinks_resolve_across_images_and_never_escape(tmp_path: Path) -> None:
     upper, lower = tmp_path / "upper", tmp_path / "lower"
-    for folder in (upper / "run/app", lower / "run/app", lower / "srv", lower / "opt"):
-        folder.mkdir(parents=True)
+    for directory in (upper / "run/app", lower / "run/app", lower / "srv", lower / "opt"):
+        directory.mkdir(parents=True)
     (lower / "var").symlink_to("../../../srv")
     (lower / "srv/run").symlink_to("/run")
     (lower / "circle").symlink_to("circle")
@@ -64,6 +64,6 @@ def test_links_are_followed_through_all_images_and_never_out(tmp_path: Path) -> 
     roots = (upper, lower)
     paths = [real_path(roots, path) for path in ("/var/run/app/new", "/var/../x", "/", "/circle/x")]
     assert paths == ["run/app/new", "x", "", None]
-    assert merged(roots, "/run/app") == [upper / "run/app", lower / "run/app"]
-    assert merged(roots, "/srv") == [lower / "srv"]
-    assert merged(roots, "/opt") == merged(roots, "/absent") == []
+    assert merged_directories(roots, "/run/app") == [upper / "run/app", lower / "run/app"]
+    assert merged_directories(roots, "/srv") == [lower / "srv"]
+    assert merged_directories(roots, "/opt") == merged_directories(roots, "/absent") == []

@@ -14,42 +14,42 @@ import pytest
 import trio
 
 from node.containers.images.errors import ImageError, ImageInUse
-from node.containers.images.eviction import UseCounts
+from node.containers.images.eviction import ImageUseCounts
 from node.containers.images.store import ImageStore
 from tests.node.base.host.folders import import_folder
 
 KIB = 1 << 10
 
 
-class Shelf:
+class StoreFactory:
     """A store of five kibibytes and sources of one each."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.keep: set[str] = set()
 
     async def open(self, disk_bytes_max: int = 5 * KIB) -> ImageStore:
-        store = await ImageStore.open(self.folder / "images", disk_bytes_max=disk_bytes_max)
+        store = await ImageStore.open(self.directory / "images", disk_bytes_max=disk_bytes_max)
 
         async def expendable(digest: str) -> bool:
             return digest not in self.keep
 
-        store.room.expendable = expendable
+        store.space.expendable = expendable
         return store
 
     def source(self, name: str, size_bytes: int = KIB) -> Path:
-        folder = self.folder / name
-        folder.mkdir()
-        (folder / "content").write_bytes(name.encode().ljust(size_bytes, b"."))
-        return folder
+        directory = self.directory / name
+        directory.mkdir()
+        (directory / "content").write_bytes(name.encode().ljust(size_bytes, b"."))
+        return directory
 
 
 @pytest.fixture
-def shelf(tmp_path: Path) -> Shelf:
-    return Shelf(tmp_path)
+def shelf(tmp_path: Path) -> StoreFactory:
+    return StoreFactory(tmp_path)
 
 
-async def test_what_was_used_longest_ago_makes_room(shelf: Shelf) -> None:
+async def test_least_recently_used_images_are_evicted_first(shelf: StoreFactory) -> None:
     store = await shelf.open()
     digests = []
     for number in range(5):
@@ -62,20 +62,20 @@ async def test_what_was_used_longest_ago_makes_room(shelf: Shelf) -> None:
     assert store.stored_bytes <= 5 * KIB
 
 
-async def test_what_could_never_be_kept_is_not_unpacked_to_the_end(shelf: Shelf) -> None:
+async def test_oversized_image_is_rejected_before_it_is_fully_extracted(shelf: StoreFactory) -> None:
     """A terabyte of zeros in a sparse file would fill the disk first."""
     store = await shelf.open()
     endless = shelf.source("endless")
     (endless / "content").rename(endless / "var")  # as in a root file system, not as in a packed image
     os.truncate(endless / "var", 1 << 40)
-    packed = shelf.folder / "endless.tar"
+    packed = shelf.directory / "endless.tar"
     subprocess.run(["tar", "--sparse", "--create", "--file", packed, "--directory", endless, "."], check=True)
     with trio.fail_after(30), pytest.raises(ImageError, match=r"images\.disk_bytes_max"):
         await import_folder(store, "endless", packed)
-    assert not list((shelf.folder / "images" / "incoming").iterdir())
+    assert not list((shelf.directory / "images" / "incoming").iterdir())
 
 
-async def test_the_order_of_use_is_remembered_over_a_restart(shelf: Shelf) -> None:
+async def test_usage_order_survives_restart(shelf: StoreFactory) -> None:
     store = await shelf.open()
     digests = []
     for number in range(5):
@@ -86,31 +86,31 @@ async def test_the_order_of_use_is_remembered_over_a_restart(shelf: Shelf) -> No
     assert [idle.digest for idle in again.idle()] == [*digests[1:], digests[0]]
 
 
-async def test_what_is_used_or_must_be_kept_never_goes_and_the_import_is_refused_whole(shelf: Shelf) -> None:
+async def test_import_fails_instead_of_evicting_used_or_protected_images(shelf: StoreFactory) -> None:
     store = await shelf.open()
     used = await import_folder(store, "used", shelf.source("used", 2 * KIB))
-    kept = await import_folder(store, "kept", shelf.source("kept", 2 * KIB))
+    protected = await import_folder(store, "kept", shelf.source("kept", 2 * KIB))
     store.acquire(used.digest, "12.0.1")
-    shelf.keep = {kept.digest}
+    shelf.keep = {protected.digest}
     with pytest.raises(ImageError, match=r"images\.disk_bytes_max"):
         await import_folder(store, "new", shelf.source("new", 2 * KIB))
     assert [each.name for each in store.images()] == ["kept", "used"]
-    assert list((shelf.folder / "images/incoming").iterdir()) == []
+    assert list((shelf.directory / "images/incoming").iterdir()) == []
     with pytest.raises(ImageInUse, match=r"in use by 12\.0\.1"):
         await store.remove(used.digest)
     store.release(used.digest, "12.0.1")
-    await import_folder(store, "new", shelf.folder / "new")
+    await import_folder(store, "new", shelf.directory / "new")
     assert [each.name for each in store.images()] == ["kept", "new"]
 
 
-async def test_the_same_content_again_needs_no_room(shelf: Shelf) -> None:
+async def test_duplicate_content_needs_no_extra_space(shelf: StoreFactory) -> None:
     store = await shelf.open()
     await import_folder(store, "a", shelf.source("a", 4 * KIB))
-    await import_folder(store, "b", shelf.folder / "a")
+    await import_folder(store, "b", shelf.directory / "a")
     assert [each.name for each in store.images()] == ["a", "b"]
 
 
-async def test_many_imports_at_once_stay_within_the_bound(shelf: Shelf) -> None:
+async def test_concurrent_imports_stay_within_limit(shelf: StoreFactory) -> None:
     store = await shelf.open()
     async with trio.open_nursery() as nursery:
         for number in range(12):
@@ -119,23 +119,23 @@ async def test_many_imports_at_once_stay_within_the_bound(shelf: Shelf) -> None:
     assert len(store.images()) == 5
 
 
-async def test_an_image_that_goes_is_let_go_of_first(shelf: Shelf) -> None:
+async def test_removal_hook_runs_before_image_is_deleted(shelf: StoreFactory) -> None:
     store = await shelf.open()
     image = await import_folder(store, "a", shelf.source("a"))
-    told: list[tuple[Path, bool]] = []
-    store.removing = lambda rootfs: told.append((rootfs, (rootfs / "content").exists()))
+    calls: list[tuple[Path, bool]] = []
+    store.on_remove = lambda rootfs: calls.append((rootfs, (rootfs / "content").exists()))
     await store.remove("a")
-    assert told == [(shelf.folder / "images" / image.digest.removeprefix("sha256:") / "rootfs", True)]
+    assert calls == [(shelf.directory / "images" / image.digest.removeprefix("sha256:") / "rootfs", True)]
 
 
-async def test_an_image_that_cannot_be_let_go_of_stays_whole(shelf: Shelf) -> None:
+async def test_image_stays_intact_if_removal_hook_fails(shelf: StoreFactory) -> None:
     store = await shelf.open()
     image = await import_folder(store, "a", shelf.source("a"))
 
     def refuse(rootfs: Path) -> None:
         raise ImageError("mounted")
 
-    store.removing = refuse
+    store.on_remove = refuse
     with pytest.raises(ImageError, match="mounted"):
         await store.remove("a")
     assert store.resolve("a") == image
@@ -166,8 +166,10 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_kill_9_between_imports_evictions_and_prunes_breaks_nothing(shelf: Shelf, seed: int) -> None:
-    images, source = shelf.folder / "images", shelf.source("source")
+async def test_kill_9_during_imports_evictions_and_prunes_leaves_store_consistent(
+    shelf: StoreFactory, seed: int
+) -> None:
+    images, source = shelf.directory / "images", shelf.source("source")
     for _ in range(2):
         churn = subprocess.Popen([sys.executable, "-c", CHURN, images, source], stdout=subprocess.PIPE)
         assert churn.stdout is not None
@@ -186,14 +188,14 @@ async def test_kill_9_between_imports_evictions_and_prunes_breaks_nothing(shelf:
     await import_folder(store, "after", source)
 
 
-def test_uses_of_an_image_are_written_at_most_once_a_second(
+def test_image_use_is_persisted_at_most_once_per_second(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told: list[str] = []
-    uses = UseCounts(told.append)
+    calls: list[str] = []
+    uses = ImageUseCounts(calls.append)
     for now_unix_s, digest in ((100.0, "a"), (100.5, "a"), (100.6, "b"), (100.7, "a"), (101.8, "a")):
         monkeypatch.setattr(time, "time", lambda now_unix_s=now_unix_s: now_unix_s)
-        uses.begin(digest, "12.0.1")
-        uses.end(digest, "12.0.1")
+        uses.acquire(digest, "12.0.1")
+        uses.release(digest, "12.0.1")
         assert uses.last_unix_s(digest) == now_unix_s
-    assert told == ["a", "b", "a", "a"]
+    assert calls == ["a", "b", "a", "a"]

@@ -25,7 +25,7 @@ import trio.testing
 
 from node.base.host.errors import HostError
 from node.containers.images import disk_layout, downloads
-from node.containers.images.archive.entries import Bounds
+from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.busybox import build_busybox_rootfs
 from node.containers.images.errors import ArchiveError, FetchInterrupted, ImageError, ImageInUse
 from node.containers.images.reference import parse_image_name, registry_host
@@ -35,9 +35,9 @@ from tests.node.base.host.folders import import_folder
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
-def make_source(folder: Path) -> Path:
+def make_source(directory: Path) -> Path:
     """A small root file system with everything an image may hold."""
-    source = folder / "source"
+    source = directory / "source"
     for name in ("bin", "etc", "tmp", "usr/share/doc", "dev"):
         (source / name).mkdir(parents=True)
     (source / "tmp").chmod(0o1777)
@@ -84,7 +84,7 @@ def source(tmp_path: Path) -> Path:
     return make_source(tmp_path)
 
 
-async def test_directory_tar_and_export_of_the_same_content_have_one_digest(
+async def test_directory_tar_and_export_of_same_content_have_same_digest(
     store: ImageStore, source: Path, tmp_path: Path
 ) -> None:
     image = await import_folder(store, "base", source)
@@ -99,7 +99,7 @@ async def test_directory_tar_and_export_of_the_same_content_have_one_digest(
 
 
 @pytest.mark.parametrize("change", ["content", "mode", "link", "time", "name"])
-async def test_whatever_matters_to_a_program_changes_the_digest(store: ImageStore, source: Path, change: str) -> None:
+async def test_change_of_content_or_metadata_changes_digest(store: ImageStore, source: Path, change: str) -> None:
     before = (await import_folder(store, "base", source)).digest
     if change == "content":
         (source / "empty").write_text("no more")
@@ -115,7 +115,7 @@ async def test_whatever_matters_to_a_program_changes_the_digest(store: ImageStor
     assert (await import_folder(store, "base", source)).digest != before
 
 
-async def test_the_stored_root_has_every_mount_point_and_keeps_what_it_had(store: ImageStore, source: Path) -> None:
+async def test_stored_rootfs_has_all_mount_points_and_preserves_content(store: ImageStore, source: Path) -> None:
     rootfs = store.rootfs((await import_folder(store, "base", source)).digest)
     for name in ("dev", "proc", "sys", "tmp", "run", "mnt", "work", "var/tmp"):
         assert stat.S_ISDIR((rootfs / name).lstat().st_mode), name
@@ -131,7 +131,9 @@ async def test_the_stored_root_has_every_mount_point_and_keeps_what_it_had(store
 
 
 @as_root
-async def test_root_keeps_owners_setuid_and_capabilities(store: ImageStore, source: Path, tmp_path: Path) -> None:
+async def test_import_as_root_preserves_owners_setuid_and_capabilities(
+    store: ImageStore, source: Path, tmp_path: Path
+) -> None:
     capability = bytes.fromhex("0100000200200000000000000000000000000000")
     os.setxattr(source / "empty", "security.capability", capability)
     os.chown(source / "bin/su", 0, 42)
@@ -150,7 +152,7 @@ async def test_root_keeps_owners_setuid_and_capabilities(store: ImageStore, sour
     assert os.getxattr(other.rootfs(image.digest) / "empty", "security.capability") == not_effective
 
 
-async def test_the_usual_devices_of_a_distribution_are_left_out(store: ImageStore, source: Path) -> None:
+async def test_standard_device_nodes_are_skipped(store: ImageStore, source: Path) -> None:
     plain = await import_folder(store, "base", source)
     file = io.BytesIO(tar_of(source))
     with tarfile.open(fileobj=file, mode="a") as archive:
@@ -163,15 +165,15 @@ async def test_the_usual_devices_of_a_distribution_are_left_out(store: ImageStor
 
 def as_nobody(function: Callable[[Path], None]) -> None:
     """Run a function in a child without any privilege, in a folder of its own."""
-    folder = Path(tempfile.mkdtemp())
-    os.chown(folder, 65534, 65534)
+    directory = Path(tempfile.mkdtemp())
+    os.chown(directory, 65534, 65534)
     child = os.fork()
     if child == 0:
         try:
             os.setgroups([])
             os.setgid(65534)
             os.setuid(65534)
-            function(folder)
+            function(directory)
         except BaseException:  # noqa: BLE001 - a child of fork must not run the parent's tests on
             traceback.print_exc()
             os._exit(1)
@@ -179,23 +181,23 @@ def as_nobody(function: Callable[[Path], None]) -> None:
     try:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 @as_root
-def test_without_root_files_belong_to_the_user_but_the_digest_and_export_are_the_same(tmp_path: Path) -> None:
+def test_unprivileged_import_changes_file_owner_but_not_digest_or_export(tmp_path: Path) -> None:
     source = make_source(tmp_path)
     archive = tar_of(source)
 
-    async def imported(folder: Path) -> tuple[Image, bytes, ImageStore]:
-        store = await ImageStore.open(folder / "images")
+    async def imported(directory: Path) -> tuple[Image, bytes, ImageStore]:
+        store = await ImageStore.open(directory / "images")
         image = await store.import_tar("base", chunks(archive))
         return image, await exported(store, image.digest), store
 
     image, content, _ = trio.run(imported, tmp_path)
 
-    def unprivileged(folder: Path) -> None:
-        other, other_content, store = trio.run(imported, folder)
+    def unprivileged(directory: Path) -> None:
+        other, other_content, store = trio.run(imported, directory)
         assert other.digest == image.digest
         assert other_content == content
         program = (store.rootfs(other.digest) / "bin/su").stat()
@@ -228,9 +230,7 @@ async def test_names_resolve_with_and_without_tag_and_by_digest(store: ImageStor
         *["host:5000/", "host:port/app", "host:/app", "host:5000:1/app", "a/b:5000/app"],
     ],
 )
-async def test_an_impossible_name_is_refused_saying_what_would_be_right(
-    store: ImageStore, source: Path, name: str
-) -> None:
+async def test_invalid_name_is_rejected_with_valid_syntax_in_error(store: ImageStore, source: Path, name: str) -> None:
     with pytest.raises(ImageError, match="use 1 to "):
         await import_folder(store, name, source)
     with pytest.raises(ImageError, match="use 1 to "):
@@ -251,7 +251,7 @@ async def test_an_impossible_name_is_refused_saying_what_would_be_right(
         ("docker.io/busybox", "busybox", "latest"),
     ],
 )
-def test_names_are_read_as_docker_reads_them(text: str, name: str, tag: str) -> None:
+def test_names_are_parsed_like_docker(text: str, name: str, tag: str) -> None:
     parsed = parse_image_name(text)
     assert (parsed.name, parsed.tag) == (name, tag)
     assert parse_image_name(str(parsed)) == parsed
@@ -266,11 +266,11 @@ def test_names_are_read_as_docker_reads_them(text: str, name: str, tag: str) -> 
         ("ghcr.io", "ghcr.io"),
     ],
 )
-def test_a_registry_is_known_by_what_people_call_it(text: str, host: str) -> None:
+def test_registry_aliases_are_normalized(text: str, host: str) -> None:
     assert registry_host(text) == host
 
 
-async def test_a_name_moves_to_newer_content_and_the_older_stays_by_digest(store: ImageStore, source: Path) -> None:
+async def test_name_moves_to_new_content_and_old_content_remains_by_digest(store: ImageStore, source: Path) -> None:
     old = await import_folder(store, "base", source)
     (source / "empty").write_text("new")
     new = await import_folder(store, "base", source)
@@ -281,7 +281,7 @@ async def test_a_name_moves_to_newer_content_and_the_older_stays_by_digest(store
     assert store.images() == [new]
 
 
-async def test_everything_is_there_after_reopening(store: ImageStore, source: Path, tmp_path: Path) -> None:
+async def test_images_survive_reopening_store(store: ImageStore, source: Path, tmp_path: Path) -> None:
     await import_folder(store, "base:v1", source)
     await import_folder(store, "base:v2", source)
     again = await ImageStore.open(tmp_path / "images")
@@ -289,7 +289,7 @@ async def test_everything_is_there_after_reopening(store: ImageStore, source: Pa
     assert len(again.images()) == 2
 
 
-async def test_an_image_in_use_is_not_removed_but_a_spare_name_is(store: ImageStore, source: Path) -> None:
+async def test_image_in_use_cannot_be_removed_but_its_extra_name_can(store: ImageStore, source: Path) -> None:
     image = await import_folder(store, "base", source)
     await import_folder(store, "spare", source)
     store.acquire(image.digest)
@@ -309,7 +309,7 @@ async def test_an_image_in_use_is_not_removed_but_a_spare_name_is(store: ImageSt
         await store.remove("base")
 
 
-async def test_removing_leaves_nothing_and_touches_nothing_outside(
+async def test_removal_deletes_everything_and_follows_no_symlinks(
     store: ImageStore, source: Path, tmp_path: Path
 ) -> None:
     (source / "trap").symlink_to(tmp_path / "precious", target_is_directory=True)
@@ -321,19 +321,19 @@ async def test_removing_leaves_nothing_and_touches_nothing_outside(
     assert sorted(path.name for path in (tmp_path / "images").rglob("*")) == ["incoming", "names.json"]
 
 
-async def test_an_image_with_a_mount_inside_is_not_removed(
+async def test_image_containing_mount_point_is_not_removed(
     store: ImageStore, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image = await import_folder(store, "base", source)
     inside = f"{store.rootfs(image.digest).resolve()}/mnt/with space"
-    monkeypatch.setattr(disk_layout, "mount_places", lambda: ["/", inside])
+    monkeypatch.setattr(disk_layout, "list_mount_points", lambda: ["/", inside])
     with pytest.raises(ImageInUse, match="with space"):
         await store.remove("base")
     assert store.resolve("base") == image
     assert (store.rootfs(image.digest) / "bin/su").exists()
 
 
-async def test_leftovers_of_a_crash_are_cleared_and_half_images_never_seen(
+async def test_crash_leftovers_are_cleared_and_partial_images_are_hidden(
     store: ImageStore, source: Path, tmp_path: Path
 ) -> None:
     image = await import_folder(store, "base", source)
@@ -346,7 +346,7 @@ async def test_leftovers_of_a_crash_are_cleared_and_half_images_never_seen(
     assert list((images / "incoming").iterdir()) == []
 
 
-async def test_a_cancelled_import_leaves_nothing(store: ImageStore, source: Path, tmp_path: Path) -> None:
+async def test_cancelled_import_leaves_no_files(store: ImageStore, source: Path, tmp_path: Path) -> None:
     async def endless() -> AsyncIterator[bytes]:
         yield tar_of(source)
         await trio.sleep_forever()
@@ -357,7 +357,7 @@ async def test_a_cancelled_import_leaves_nothing(store: ImageStore, source: Path
     assert [path.name for path in (tmp_path / "images").rglob("*")] == ["incoming"]
 
 
-async def test_two_imports_of_the_same_content_at_once_are_one_image(store: ImageStore, source: Path) -> None:
+async def test_concurrent_imports_of_same_content_yield_one_image(store: ImageStore, source: Path) -> None:
     async with trio.open_nursery() as nursery:
         for name in ("a", "b", "c"):
             nursery.start_soon(store.import_tar, name, chunks(tar_of(source)))
@@ -385,7 +385,7 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("run_for_s", [0.0, 0.03, 0.1])
-async def test_kill_9_in_the_middle_leaves_whole_images_only(tmp_path: Path, source: Path, run_for_s: float) -> None:
+async def test_kill_9_during_import_leaves_only_complete_images(tmp_path: Path, source: Path, run_for_s: float) -> None:
     images = tmp_path / "images"
     importer = subprocess.Popen([sys.executable, "-c", IMPORTER, images, source], stdout=subprocess.PIPE)
     assert importer.stdout is not None
@@ -402,7 +402,7 @@ async def test_kill_9_in_the_middle_leaves_whole_images_only(tmp_path: Path, sou
         assert "sha256:" + hashlib.sha256(content).hexdigest() == image.digest
 
 
-async def test_imports_and_removals_of_the_same_content_at_once_never_lose_it(store: ImageStore, source: Path) -> None:
+async def test_concurrent_imports_and_removals_never_lose_content(store: ImageStore, source: Path) -> None:
     async def remove_now_and_then() -> None:
         while True:
             await trio.sleep(0)
@@ -420,7 +420,7 @@ async def test_imports_and_removals_of_the_same_content_at_once_never_lose_it(st
     assert (store.rootfs(image.digest) / "bin/su").exists()
 
 
-async def test_a_full_disk_is_said_and_nothing_is_stored(
+async def test_full_disk_is_reported_and_nothing_is_stored(
     store: ImageStore, source: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def full(*_: object) -> int:
@@ -466,89 +466,87 @@ async def peer(tmp_path: Path, source: Path) -> tuple[str, Peer]:
     return image.digest, Peer(await exported(store, image.digest))
 
 
-async def test_a_fetched_image_is_the_peer_s(store: ImageStore, peer: tuple[str, Peer]) -> None:
-    digest, line = peer
-    image = await store.fetch(digest, line.open, "base:v3")
+async def test_fetched_image_matches_peer_copy(store: ImageStore, peer: tuple[str, Peer]) -> None:
+    digest, remote = peer
+    image = await store.fetch(digest, remote.open, "base:v3")
     assert (image.name, image.tag, image.digest) == ("base", "v3", digest)
-    assert await exported(store, digest) == line.content
-    await store.fetch(digest, line.open)
-    assert line.offsets == [0], "what is here is not fetched again"
+    assert await exported(store, digest) == remote.content
+    await store.fetch(digest, remote.open)
+    assert remote.offsets == [0], "what is here is not fetched again"
 
 
-async def test_many_waiters_share_one_download(store: ImageStore, peer: tuple[str, Peer]) -> None:
-    digest, line = peer
+async def test_concurrent_fetches_share_one_download(store: ImageStore, peer: tuple[str, Peer]) -> None:
+    digest, remote = peer
     images = []
 
     async def wait() -> None:
-        images.append(await store.fetch(digest, line.open))
+        images.append(await store.fetch(digest, remote.open))
 
     async with trio.open_nursery() as nursery:
         for _ in range(20):
             nursery.start_soon(wait)
-    assert line.offsets == [0]
+    assert remote.offsets == [0]
     assert {image.digest for image in images} == {digest}
     assert len(images) == 20
 
 
-async def test_a_broken_transfer_goes_on_where_it_stopped(
+async def test_interrupted_transfer_resumes_at_its_offset(
     store: ImageStore, peer: tuple[str, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(downloads, "BACKOFF_S", 0)
-    digest, line = peer
-    line.breaks_at = [3000, 3000, 9000]
-    await store.fetch(digest, line.open)
-    assert line.offsets == [0, 3000, 3000, 9000]
-    assert line.sent_bytes == len(line.content)
+    digest, remote = peer
+    remote.breaks_at = [3000, 3000, 9000]
+    await store.fetch(digest, remote.open)
+    assert remote.offsets == [0, 3000, 3000, 9000]
+    assert remote.sent_bytes == len(remote.content)
 
 
-async def test_a_broken_transfer_goes_on_where_it_stopped_after_a_restart_too(
+async def test_interrupted_transfer_resumes_after_restart(
     store: ImageStore, peer: tuple[str, Peer], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(downloads, "BACKOFF_S", 0)
-    digest, line = peer
-    line.breaks_at = [3000] * downloads.ATTEMPTS_MAX
+    digest, remote = peer
+    remote.breaks_at = [3000] * downloads.ATTEMPTS_MAX
     with pytest.raises(FetchInterrupted):
-        await store.fetch(digest, line.open)
+        await store.fetch(digest, remote.open)
     again = await ImageStore.open(tmp_path / "images")
-    await again.fetch(digest, line.open)
-    assert line.offsets[-1] == 3000
-    assert await exported(again, digest) == line.content
+    await again.fetch(digest, remote.open)
+    assert remote.offsets[-1] == 3000
+    assert await exported(again, digest) == remote.content
 
 
-async def test_a_fetch_that_fails_for_good_tells_all_waiters_and_a_later_one_resumes(
+async def test_exhausted_fetch_fails_all_waiters_and_later_fetch_resumes(
     store: ImageStore, peer: tuple[str, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(downloads, "BACKOFF_S", 0)
-    digest, line = peer
-    line.breaks_at = [2000] * downloads.ATTEMPTS_MAX
+    digest, remote = peer
+    remote.breaks_at = [2000] * downloads.ATTEMPTS_MAX
     failures = []
 
     async def wait() -> None:
         with pytest.raises(FetchInterrupted, match="broke 5 times"):
-            await store.fetch(digest, line.open)
+            await store.fetch(digest, remote.open)
         failures.append(1)
 
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(wait)
     assert len(failures) == 3
-    await store.fetch(digest, line.open)
-    assert line.offsets[-1] == 2000
+    await store.fetch(digest, remote.open)
+    assert remote.offsets[-1] == 2000
 
 
-async def test_when_the_fetching_caller_is_cancelled_a_waiter_takes_over(
-    store: ImageStore, peer: tuple[str, Peer]
-) -> None:
-    digest, line = peer
+async def test_waiter_takes_over_when_fetching_caller_is_cancelled(store: ImageStore, peer: tuple[str, Peer]) -> None:
+    digest, remote = peer
 
     async def stuck(offset: int) -> AsyncIterator[bytes]:
-        yield line.content[:5000]
+        yield remote.content[:5000]
         await trio.sleep_forever()
 
     fetched = []
 
     async def wait() -> None:
-        fetched.append(await store.fetch(digest, line.open))
+        fetched.append(await store.fetch(digest, remote.open))
 
     async with trio.open_nursery() as nursery:
         scope = trio.CancelScope()
@@ -562,42 +560,42 @@ async def test_when_the_fetching_caller_is_cancelled_a_waiter_takes_over(
         nursery.start_soon(wait)
         await trio.sleep(0.01)
         scope.cancel()
-    assert line.offsets == [5000]
+    assert remote.offsets == [5000]
     assert fetched[0].digest == digest
 
 
 @pytest.mark.parametrize("lie", ["other content", "no tar", "truncated", "other order"])
-async def test_a_peer_that_lies_is_found_out_and_nothing_is_stored(
+async def test_wrong_content_from_peer_is_rejected_and_not_stored(
     store: ImageStore, peer: tuple[str, Peer], lie: str, source: Path, tmp_path: Path
 ) -> None:
-    digest, line = peer
-    honest = line.content
+    digest, remote = peer
+    original = remote.content
     if lie == "other content":
-        line.content = honest.replace(b"sss", b"sst", 1)
+        remote.content = original.replace(b"sss", b"sst", 1)
     elif lie == "no tar":
-        line.content = b"<html>" * 1000
+        remote.content = b"<html>" * 1000
     elif lie == "truncated":
-        line.content = honest[:-2048]
+        remote.content = original[:-2048]
     else:
-        line.content = tar_of(source).replace(b"root:*:", b"root::")
+        remote.content = tar_of(source).replace(b"root:*:", b"root::")
     with pytest.raises(ArchiveError):
-        await store.fetch(digest, line.open)
+        await store.fetch(digest, remote.open)
     assert store.images() == []
     assert [path.name for path in (tmp_path / "images").rglob("*")] == ["incoming"]
-    line.content = honest
-    await store.fetch(digest, line.open)
+    remote.content = original
+    await store.fetch(digest, remote.open)
 
 
-async def test_a_fetch_is_bounded(tmp_path: Path, peer: tuple[str, Peer]) -> None:
-    digest, line = peer
-    store = await ImageStore.open(tmp_path / "images", Bounds(total_bytes_max=5000))
+async def test_fetch_size_is_bounded(tmp_path: Path, peer: tuple[str, Peer]) -> None:
+    digest, remote = peer
+    store = await ImageStore.open(tmp_path / "images", ArchiveLimits(total_bytes_max=5000))
     with pytest.raises(ArchiveError, match="more than 5000 bytes"):
-        await store.fetch(digest, line.open)
+        await store.fetch(digest, remote.open)
     with pytest.raises(ImageError, match="64 hexadecimal"):
-        await store.fetch("sha256:../../etc", line.open)
+        await store.fetch("sha256:../../etc", remote.open)
 
 
-async def test_an_image_is_not_removed_while_it_is_exported(store: ImageStore, source: Path) -> None:
+async def test_image_cannot_be_removed_during_export(store: ImageStore, source: Path) -> None:
     image = await import_folder(store, "base", source)
     stream = store.export(image.digest)
     await anext(stream)
@@ -607,12 +605,12 @@ async def test_an_image_is_not_removed_while_it_is_exported(store: ImageStore, s
     await store.remove("base")
 
 
-async def test_an_import_never_holds_the_loop_up(store: ImageStore, tmp_path: Path) -> None:
+async def test_import_does_not_block_event_loop(store: ImageStore, tmp_path: Path) -> None:
     big = tmp_path / "big"
-    for folder in range(20):
-        (big / str(folder)).mkdir(parents=True)
+    for directory in range(20):
+        (big / str(directory)).mkdir(parents=True)
         for number in range(60):
-            (big / str(folder) / str(number)).write_bytes(os.urandom(4000))
+            (big / str(directory) / str(number)).write_bytes(os.urandom(4000))
     (big / "large").write_bytes(os.urandom(20_000_000))
     lags_s: list[float] = []
 
@@ -638,7 +636,7 @@ needs_busybox = pytest.mark.skipif(not Path("/bin/busybox").exists(), reason="no
 
 
 @needs_busybox
-async def test_the_built_in_busybox_image_is_the_same_on_every_host(store: ImageStore, tmp_path: Path) -> None:
+async def test_builtin_busybox_image_is_reproducible(store: ImageStore, tmp_path: Path) -> None:
     digests = set()
     for name in ("one", "two"):
         await trio.to_thread.run_sync(build_busybox_rootfs, tmp_path / name)
@@ -650,12 +648,12 @@ async def test_the_built_in_busybox_image_is_the_same_on_every_host(store: Image
 
 
 @needs_busybox
-def test_an_existing_directory_is_not_filled_with_busybox(tmp_path: Path) -> None:
+def test_busybox_build_rejects_existing_directory(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="exists already"):
         build_busybox_rootfs(tmp_path)
 
 
-def test_a_dynamic_busybox_is_refused_naming_the_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dynamic_busybox_is_rejected_and_error_names_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.containers.images.busybox.BUSYBOX_PATHS", (Path("/bin/ls"),))
     with pytest.raises(HostError, match="install the package busybox-static"):
         build_busybox_rootfs(tmp_path / "x")
@@ -665,13 +663,13 @@ def test_a_dynamic_busybox_is_refused_naming_the_package(tmp_path: Path, monkeyp
     assert not (tmp_path / "x").exists()
 
 
-async def test_an_image_that_a_power_loss_damaged_is_whole_once_it_comes_again(tmp_path: Path) -> None:
-    source, folder = make_source(tmp_path), tmp_path / "images"
-    stored = await import_folder(await ImageStore.open(folder), "app", source)
-    (folder / disk_layout.hex_of(stored.digest) / "image.json").write_bytes(b"")
-    again = await ImageStore.open(folder)
+async def test_reimport_repairs_image_damaged_by_power_loss(tmp_path: Path) -> None:
+    source, directory = make_source(tmp_path), tmp_path / "images"
+    stored = await import_folder(await ImageStore.open(directory), "app", source)
+    (directory / disk_layout.hex_of(stored.digest) / "image.json").write_bytes(b"")
+    again = await ImageStore.open(directory)
     assert again.resolve(stored.digest) is None
     await import_folder(again, "app", source)
     assert (again.rootfs(stored.digest) / "bin/su").exists()
-    resolved = (await ImageStore.open(folder)).resolve("app")
+    resolved = (await ImageStore.open(directory)).resolve("app")
     assert resolved is not None, "also for the next agent"

@@ -53,22 +53,22 @@ def as_docker(config: str, names: list[str], layers: list[bytes], text: bytes = 
 
 
 def jib() -> bytes:
-    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    return as_docker("config.json", [f"{digest(each)[7:]}.tar.gz" for each in packed], packed)
+    compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    return as_docker("config.json", [f"{digest(each)[7:]}.tar.gz" for each in compressed], compressed)
 
 
 def rules_oci() -> bytes:
-    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    names = [f"blobs/sha256/{digest(each)[7:]}.tar.gz" for each in packed]
-    return as_docker(f"blobs/sha256/{digest(CONFIG)[7:]}", names, packed)
+    compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    names = [f"blobs/sha256/{digest(each)[7:]}.tar.gz" for each in compressed]
+    return as_docker(f"blobs/sha256/{digest(CONFIG)[7:]}", names, compressed)
 
 
 def kaniko() -> bytes:
-    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    return as_docker(digest(CONFIG), [f"{digest(each)[7:]}.tar.gz" for each in packed], packed)
+    compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    return as_docker(digest(CONFIG), [f"{digest(each)[7:]}.tar.gz" for each in compressed], compressed)
 
 
-def names_without_a_meaning() -> bytes:
+def arbitrary_names() -> bytes:
     return as_docker("about", ["base", "sub/app.tar"], LAYERS)
 
 
@@ -82,7 +82,7 @@ def docker_25() -> bytes:
     return layout.pack()
 
 
-def two_tags_of_one() -> bytes:
+def two_tags_for_one_image() -> bytes:
     layout = Layout(LAYERS, **RUN)
     only = layout.index["manifests"][0]
     layout.index["manifests"] = [
@@ -116,7 +116,7 @@ def with_a_signature() -> bytes:
     return layout.pack()
 
 
-def in_a_folder() -> bytes:
+def in_a_directory() -> bytes:
     """`tar c app-image`, of a layout in that folder."""
     return tar(*(entry(f"app-image/{name}", content) for name, content in files_in(docker_25()).items()))
 
@@ -153,8 +153,10 @@ def zstd_layers() -> bytes:
     program = shutil.which("zstd")
     if program is None:
         pytest.skip("no zstd on this host")
-    packed = [subprocess.run([program, "-c"], input=each, capture_output=True, check=True).stdout for each in LAYERS]
-    return Layout(LAYERS, packed, **RUN).pack()
+    compressed = [
+        subprocess.run([program, "-c"], input=each, capture_output=True, check=True).stdout for each in LAYERS
+    ]
+    return Layout(LAYERS, compressed, **RUN).pack()
 
 
 def made_by_pzstd() -> bytes:
@@ -172,20 +174,21 @@ def index_without_types() -> bytes:
     return layout.pack()
 
 
-def kernels_name_of_the_machine() -> bytes:
+def uname_architecture() -> bytes:
     text = CONFIG.replace(PLATFORM["architecture"].encode(), os.uname().machine.encode())
     return as_docker("config.json", ["1.tar", "2.tar"], LAYERS, text)
 
 
 FORMS: list[Callable[[], bytes]] = [
-    jib, rules_oci, kaniko, names_without_a_meaning, docker_25, two_tags_of_one, buildx, with_a_signature, in_a_folder,
+    jib, rules_oci, kaniko, arbitrary_names, docker_25, two_tags_for_one_image, buildx, with_a_signature,
+        in_a_directory,
     skopeo_dir, skopeo_dir_of_all_platforms, old_podman, zstd_layers, made_by_pzstd, index_without_types,
-    kernels_name_of_the_machine,
+    uname_architecture,
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
-async def test_an_image_is_the_same_whoever_packed_it(tmp_path: Path, form: Callable[[], bytes]) -> None:
+async def test_image_is_identical_from_every_tool(tmp_path: Path, form: Callable[[], bytes]) -> None:
     _, plain = await imported(tmp_path, docker_archive(LAYERS, **RUN))
     store, image = await imported(tmp_path, form())
     assert image.digest == plain.digest
@@ -195,7 +198,7 @@ async def test_an_image_is_the_same_whoever_packed_it(tmp_path: Path, form: Call
     assert not (root / "etc/old").exists()
 
 
-async def test_layers_without_files_or_without_an_end_are_layers(tmp_path: Path) -> None:
+async def test_empty_and_unterminated_layers_are_accepted(tmp_path: Path) -> None:
     layers = [b"", tar(), BASE, BASE.rstrip(b"\0") + bytes(-len(BASE.rstrip(b"\0")) % 512)]
     _, image = await imported(tmp_path, docker_archive(layers))
     assert image.digest == (await imported(tmp_path, docker_archive([BASE])))[1].digest
@@ -212,21 +215,21 @@ async def test_layers_without_files_or_without_an_end_are_layers(tmp_path: Path)
         ({"Env": ["", "A=1=2", "B"]}, {"env": (("A", "1=2"), ("B", ""))}),
     ],
 )
-async def test_how_to_run_it_is_read_as_docker_reads_it(
+async def test_run_configuration_is_parsed_like_docker(
     tmp_path: Path, said: dict[str, Any], expected: dict[str, Any]
 ) -> None:
     _, image = await imported(tmp_path, docker_archive([BASE], **said))
     assert {name: getattr(image.config, name) for name in expected} == expected
 
 
-async def test_a_files_place_may_be_a_link_to_a_directory_that_is_not_there_yet(tmp_path: Path) -> None:
+async def test_parent_directory_may_be_dangling_symlink(tmp_path: Path) -> None:
     links = [entry("var/run", kind=LINK, linkname="/run"), entry("a", kind=LINK, linkname="../../../b/c")]
     store, image = await imported(tmp_path, tar(*links, entry("var/run/ko/x", b"x"), entry("a/y", b"y")))
     root = store.rootfs(image.digest)
     assert [(root / name).read_text() for name in ("run/ko/x", "b/c/y")] == ["x", "y"]
 
 
-async def test_pipes_are_taken_and_devices_left_out_with_a_word(tmp_path: Path) -> None:
+async def test_fifos_are_imported_and_devices_are_skipped_with_note(tmp_path: Path) -> None:
     archive = tar(
         entry("usr/fifo", kind=FIFO, mode=0o620, uid=7),
         entry("dev/null", kind=tarfile.CHRTYPE, devmajor=1, devminor=3),
@@ -246,7 +249,7 @@ async def test_pipes_are_taken_and_devices_left_out_with_a_word(tmp_path: Path) 
     assert (await imported(tmp_path / "again", exported))[1].digest == image.digest
 
 
-async def test_links_to_devices_go_with_them(tmp_path: Path) -> None:
+async def test_hard_links_to_devices_are_skipped(tmp_path: Path) -> None:
     archive = tar(
         entry("dev/null", kind=tarfile.CHRTYPE, devmajor=1, devminor=3),
         entry("srv/jail/null", kind=HARD, linkname="dev/null"),
@@ -257,27 +260,27 @@ async def test_links_to_devices_go_with_them(tmp_path: Path) -> None:
     assert "'srv/jail/null'" in image.notes[0]
 
 
-def rootfs(folder: str) -> list[Any]:
-    files = [entry(f"{folder}{name}/x", b"x") for name in ("bin", "etc", "usr")]
-    return [*files, entry(f"{folder}bin/y", kind=HARD, linkname=f"{folder}bin/x")]
+def rootfs(directory: str) -> list[Any]:
+    files = [entry(f"{directory}{name}/x", b"x") for name in ("bin", "etc", "usr")]
+    return [*files, entry(f"{directory}bin/y", kind=HARD, linkname=f"{directory}bin/x")]
 
 
-async def test_a_container_of_lxc_and_an_image_of_incus_are_what_is_in_their_rootfs(tmp_path: Path) -> None:
+async def test_lxc_and_incus_archives_import_their_rootfs_directory(tmp_path: Path) -> None:
     _, plain = await imported(tmp_path, tar(*rootfs("")))
-    for folder in ("rootfs/", "./rootfs/"):
-        _, image = await imported(tmp_path, tar(entry("metadata.yaml", b"x"), *rootfs(folder)))
+    for directory in ("rootfs/", "./rootfs/"):
+        _, image = await imported(tmp_path, tar(entry("metadata.yaml", b"x"), *rootfs(directory)))
         assert image.digest == plain.digest
         assert [note.rpartition(": ")[2] for note in image.notes] == ["'rootfs'"]
 
 
-async def test_who_packs_a_roots_folder_instead_of_what_is_in_it_is_told(tmp_path: Path) -> None:
+async def test_archive_with_enclosing_directory_gets_note(tmp_path: Path) -> None:
     store, image = await imported(tmp_path, tar(*rootfs("conda/")))
     assert (store.rootfs(image.digest) / "conda/bin/x").read_text() == "x", "it may well belong there"
     assert [note.rpartition(": ")[2] for note in image.notes] == ["'conda'"]
     assert (await imported(tmp_path, tar(entry("ko-app/web", b"x"))))[1].notes == ()
 
 
-async def test_backups_of_gnu_tar_are_archives(tmp_path: Path) -> None:
+async def test_gnu_tar_incremental_backup_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "root/etc").mkdir(parents=True)
     (tmp_path / "root/etc/x").write_text("x")
     (tmp_path / "root/bin").mkdir()
@@ -296,7 +299,7 @@ async def test_backups_of_gnu_tar_are_archives(tmp_path: Path) -> None:
     assert not (store.rootfs(image.digest) / "mine").exists()
 
 
-async def test_what_was_appended_to_an_archive_counts(tmp_path: Path) -> None:
+async def test_appended_entries_replace_earlier_ones(tmp_path: Path) -> None:
     archive = tar(entry("opt/a", b"old"), entry("opt/b", b"b"), entry("opt/a", b"new"), entry("opt/b", kind=DIR))
     store, image = await imported(tmp_path, archive)
     assert (store.rootfs(image.digest) / "opt/a").read_text() == "new"
@@ -307,7 +310,7 @@ SPARSE = ("--format=gnu", *(f"--sparse-version={version}" for version in ("0.0",
 
 
 @pytest.mark.parametrize("form", SPARSE)
-async def test_a_file_with_holes_is_the_file_it_was(tmp_path: Path, form: str) -> None:
+async def test_sparse_file_is_restored(tmp_path: Path, form: str) -> None:
     """Written by GNU tar; with more pieces than one header describes, and holes at both ends."""
     source = tmp_path / "source"
     source.mkdir()
@@ -318,16 +321,16 @@ async def test_a_file_with_holes_is_the_file_it_was(tmp_path: Path, form: str) -
         file.truncate(50 << 20)
     (source / "after").write_text("after")
     subprocess.run(["tar", "-C", source, "-cS", form, "-f", tmp_path / "packed.tar", "lastlog", "after"], check=True)
-    packed = (tmp_path / "packed.tar").read_bytes()
-    assert len(packed) < 1 << 20
-    store, image = await imported(tmp_path, packed)
+    compressed = (tmp_path / "packed.tar").read_bytes()
+    assert len(compressed) < 1 << 20
+    store, image = await imported(tmp_path, compressed)
     stored = store.rootfs(image.digest) / "lastlog"
     assert stored.read_bytes() == (source / "lastlog").read_bytes()
     assert stored.stat().st_blocks * 512 < 1 << 20
     assert (stored.parent / "after").read_text() == "after"
 
 
-async def test_a_directory_that_is_sent_keeps_pipes_and_capabilities(tmp_path: Path) -> None:
+async def test_uploaded_directory_preserves_fifos_and_capabilities(tmp_path: Path) -> None:
     source = tmp_path / "source"
     (source / "bin").mkdir(parents=True)
     (source / "bin/ping").write_text("ping")
@@ -342,7 +345,7 @@ async def test_a_directory_that_is_sent_keeps_pipes_and_capabilities(tmp_path: P
         assert os.getxattr(root / "bin/ping", "security.capability") == b"\0" + capability[1:]
 
 
-async def test_what_an_image_does_not_keep_of_its_files_is_said(tmp_path: Path) -> None:
+async def test_dropped_acls_are_reported_in_notes(tmp_path: Path) -> None:
     """Access control lists: who relies on them has to set them anew."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:

@@ -13,13 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.containers.images import sources
-from node.containers.images.archive.entries import Bounds, Kind, Member
+from node.containers.images.archive.entries import ArchiveLimits, Kind, Member
 from node.containers.images.archive.layers import LayeredBuilder
 from node.containers.images.archive.rootfs_builder import MOUNT_DIRECTORIES, MOUNT_FILES
 from node.containers.images.errors import ArchiveError
 from tests.node.containers.images.packing import Layout, docker_archive, entry, tar
 
-BOUNDS = Bounds(entries_max=200, total_bytes_max=200_000)
+BOUNDS = ArchiveLimits(entries_max=200, total_bytes_max=200_000)
 PARTS = ("a", "b", "a", "b", "c", ".wh.a", ".wh.b", ".wh..wh..opq")
 names = st.lists(st.sampled_from(PARTS), min_size=1, max_size=3).map("/".join)
 members = st.builds(
@@ -35,26 +35,28 @@ Tree = dict[str, str]
 """What a path is: "directory", "file", or the text of a link after an arrow."""
 
 
-def led_to(tree: Tree, folder: str, depth: int = 0) -> str:
+def resolve_directory(tree: Tree, directory: str, depth: int = 0) -> str:
     """Where a directory is, once the links on the way are followed; nothing is above the root."""
     done = ""
-    for part in folder.split("/"):
+    for part in directory.split("/"):
         done = done.rpartition("/")[0] if part == ".." else f"{done}/{part}".strip("/")
         if tree.get(done, "").startswith("-> ") and depth < 9:
             text = tree[done].removeprefix("-> ")
-            done = led_to(tree, text if text.startswith("/") else f"{done.rpartition('/')[0]}/{text}", depth + 1)
+            done = resolve_directory(
+                tree, text if text.startswith("/") else f"{done.rpartition('/')[0]}/{text}", depth + 1
+            )
     return done
 
 
-def placed(tree: Tree, path: str) -> str:
-    folder, _, name = path.rpartition("/")
-    return f"{led_to(tree, folder)}/{name}".strip("/")
+def resolve_parent(tree: Tree, path: str) -> str:
+    directory, _, name = path.rpartition("/")
+    return f"{resolve_directory(tree, directory)}/{name}".strip("/")
 
 
-def cleared(tree: Tree, folder: str, fresh: set[str]) -> None:
+def clear_path(tree: Tree, directory: str, fresh: set[str]) -> None:
     """Remove what is at and below a path, but for what is fresh and where that is."""
     for path in sorted(tree, reverse=True):
-        below = f"{path}/".startswith(f"{folder}/") or not folder
+        below = f"{path}/".startswith(f"{directory}/") or not directory
         if below and path not in fresh and not any(other.startswith(f"{path}/") for other in tree):
             del tree[path]
 
@@ -64,22 +66,22 @@ def model(tree: Tree, layer: list[Member]) -> None:
     fresh: set[str] = set()
     for member in layer:
         name = member.name.decode()
-        path = placed(tree, name)
+        path = resolve_parent(tree, name)
         if name.endswith(".wh..wh..opq"):
-            folder = placed(tree, name.rpartition("/")[0])
-            cleared(tree, folder, fresh | {folder})
+            directory = resolve_parent(tree, name.rpartition("/")[0])
+            clear_path(tree, directory, fresh | {directory})
         elif ".wh..wh..opq/" in name:
             continue
         elif ".wh." in name:
-            cleared(tree, placed(tree, name.replace(".wh.", "")), fresh)
+            clear_path(tree, resolve_parent(tree, name.replace(".wh.", "")), fresh)
         else:
-            target = tree.get(placed(tree, member.target.decode()), "")
+            target = tree.get(resolve_parent(tree, member.target.decode()), "")
             if tree.get(path) != "directory" or member.kind is not Kind.DIRECTORY:
-                cleared(tree, path, set())
+                clear_path(tree, path, set())
             parents = path.split("/")
-            came = ["/".join(parents[:depth]) for depth in range(1, len(parents) + 1)]
-            fresh.update(each for each in came if each not in tree or each == path)
-            tree.update({each: "directory" for each in came if each not in tree})
+            prefixes = ["/".join(parents[:depth]) for depth in range(1, len(parents) + 1)]
+            fresh.update(each for each in prefixes if each not in tree or each == path)
+            tree.update({each: "directory" for each in prefixes if each not in tree})
             links = {Kind.SYMLINK: f"-> {member.target.decode()}", Kind.HARD_LINK: target, Kind.FILE: "file"}
             tree[path] = links.get(member.kind, "directory")
 
@@ -94,9 +96,9 @@ def _kind(path: Path) -> str:
 
 @given(layers)
 @settings(max_examples=400, deadline=None)
-def test_layers_make_what_the_specification_says_or_are_refused(drawn: list[list[Member]]) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        root = Path(folder) / "rootfs"
+def test_layers_match_reference_model_or_are_rejected(drawn: list[list[Member]]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory) / "rootfs"
         builder, expected = LayeredBuilder(root, BOUNDS), Tree()
         try:
             for layer in drawn:
@@ -106,13 +108,15 @@ def test_layers_make_what_the_specification_says_or_are_refused(drawn: list[list
                 model(expected, layer)
             entries = builder.finish()
         except ArchiveError:
-            assert os.listdir(folder) == ["rootfs"]
+            assert os.listdir(directory) == ["rootfs"]
             return
         ours = {path.decode() for path in (*MOUNT_DIRECTORIES, *MOUNT_FILES)} | {"var", "etc"}
         listed = {each.path.decode() for each in entries} - ours
-        assert kinds(root, listed) == {path: what for path, what in expected.items() if path not in ours}
+        assert kinds(root, listed) == {path: kind for path, kind in expected.items() if path not in ours}
         assert {
-            os.path.relpath(Path(top) / name, root) for top, folders, files in os.walk(root) for name in folders + files
+            os.path.relpath(Path(top) / name, root)
+            for top, directories, files in os.walk(root)
+            for name in directories + files
         } - ours == listed
 
 
@@ -122,17 +126,19 @@ SAMPLES = (Layout([LAYER, LAYER]).pack(), docker_archive([LAYER, LAYER], Cmd=["/
 
 @given(st.sampled_from(SAMPLES), st.lists(st.tuples(st.floats(0, 1), st.binary(min_size=1, max_size=8)), max_size=4))
 @settings(max_examples=200, deadline=None)
-def test_a_damaged_packed_image_is_refused_or_whole(sample: bytes, damage: list[tuple[float, bytes]]) -> None:
+def test_corrupt_image_archive_is_rejected_or_imported_cleanly(
+    sample: bytes, damage: list[tuple[float, bytes]]
+) -> None:
     archive = bytearray(sample)
     for share, value in damage:
         at = int(share * (len(archive) - len(value)))
         archive[at : at + len(value)] = value
-    with tempfile.TemporaryDirectory() as folder:
-        path, root = Path(folder) / "archive", Path(folder) / "rootfs"
+    with tempfile.TemporaryDirectory() as directory:
+        path, root = Path(directory) / "archive", Path(directory) / "rootfs"
         path.write_bytes(archive)
         with suppress(ArchiveError):
             sources.from_archive(path, BOUNDS)(root, lambda: None)
-        assert set(os.listdir(folder)) <= {"archive", "rootfs"}
+        assert set(os.listdir(directory)) <= {"archive", "rootfs"}
 
 
 KEYS = st.sampled_from(["manifests", "digest", "size", "config", "layers", "rootfs", "diff_ids", "Config", "Layers"])
@@ -142,15 +148,15 @@ documents = st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries
 
 @given(documents)
 @settings(max_examples=150, deadline=None)
-def test_any_json_in_the_place_of_a_manifest_is_refused(document: object) -> None:
+def test_arbitrary_json_as_manifest_is_rejected(document: object) -> None:
     text = json.dumps(document).encode()
     for name in ("index.json", "manifest.json"):
         mark = [entry("oci-layout", b"{}")] if name == "index.json" else []
-        with tempfile.TemporaryDirectory() as folder:
-            path = Path(folder) / "archive"
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory) / "archive"
             path.write_bytes(tar(*mark, entry(name, text)))
             try:
-                sources.from_archive(path, BOUNDS)(Path(folder) / "rootfs", lambda: None)
+                sources.from_archive(path, BOUNDS)(Path(directory) / "rootfs", lambda: None)
             except ArchiveError:
                 continue
             raise AssertionError(f"{name} with {text!r} made an image")

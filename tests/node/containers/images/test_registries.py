@@ -27,15 +27,15 @@ from node.containers.images.registry.client import RegistryClient
 from node.containers.images.registry.errors import RegistryRefused, RegistryUnavailable
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.images.store import ImageStore
-from tests.node.api.test_tls import certificate
+from tests.node.api.test_tls import write_certificate
 from tests.node.containers.images.docker_registry import (
     HASHED,
     PASSWORD,
     PROGRAM,
     USER,
-    Answer,
     DockerRegistry,
-    Front,
+    RegistryProxy,
+    Response,
     free_port,
     token,
 )
@@ -51,9 +51,9 @@ RING = KeyRing(b"k" * 32)
 
 @pytest.fixture(scope="module")
 def tls(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("authority")
-    certificate(folder, "registry")
-    return folder / "registry"
+    directory = tmp_path_factory.mktemp("authority")
+    write_certificate(directory, "registry")
+    return directory / "registry"
 
 
 @pytest.fixture(scope="module")
@@ -77,16 +77,16 @@ class Node:
 
 
 @asynccontextmanager
-async def cluster(folder: Path, *names: str) -> AsyncIterator[dict[str, Node]]:
+async def cluster(directory: Path, *names: str) -> AsyncIterator[dict[str, Node]]:
     wire, nodes = Wire(), dict[str, Node]()
     async with trio.open_nursery() as nursery:
         for name in names:
-            (folder / name).mkdir(parents=True, exist_ok=True)
+            (directory / name).mkdir(parents=True, exist_ok=True)
             peers, others = wire.join(name), lambda name=name: [each for each in nodes if each != name]
-            store = await ImageStore.open(folder / name / "images")
-            allowed = AllowedRegistries(folder / name / "registries", SecretBox(RING, PURPOSE))
+            store = await ImageStore.open(directory / name / "images")
+            allowed = AllowedRegistries(directory / name / "registries", SecretBox(RING, PURPOSE))
             client = RegistryClient(allowed, name)
-            images = ImageExchange(store, ImageNames(folder / name / "names"), peers, others, client=client)
+            images = ImageExchange(store, ImageNames(directory / name / "names"), peers, others, client=client)
             nodes[name] = Node(images, SharedRegistries(allowed, client, peers, others))
             assert images.pulls is not None
             nursery.start_soon(images.pulls.run)
@@ -100,7 +100,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_client, "PAUSE_S", 0.01)
 
 
-async def test_one_node_pulls_and_the_others_have_it_from_there(tmp_path: Path, registry: DockerRegistry) -> None:
+async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry: DockerRegistry) -> None:
     name = f"{registry.host}/team/app:1.2"
     async with cluster(tmp_path, "n1", "n2", "n3") as nodes:
         await nodes["n2"].registries.allow(Registry(registry.host, plain_http=True), None)
@@ -119,21 +119,21 @@ async def test_one_node_pulls_and_the_others_have_it_from_there(tmp_path: Path, 
             assert (stored.config.health.command, stored.config.health.interval_s) == (("look",), 30.0)
             (listed,) = node.images.list()
             assert f"{listed.name}:{listed.tag}" == name
-            assert list((node.images.store._folder / "pulls").glob("*")) == []
+            assert list((node.images.store._directory / "pulls").glob("*")) == []
         # Named, but it can be had again: it may go when room is needed.
         nodes["n1"].images.store.release(stored.digest, "job")
         nodes["n1"].images.store.release(stored.digest, "job")
-        assert await nodes["n1"].images.upkeep.expendable(stored.digest)
+        assert await nodes["n1"].images.garbage_collector.expendable(stored.digest)
         # From a registry that is not allowed any more it can't: every node keeps what it pulled.
         await nodes["n2"].registries.forbid(registry.host)
-        pulling = [node for node in nodes.values() if not node.images.store.facts(stored.digest).fetched]
-        assert [await node.images.upkeep.expendable(stored.digest) for node in pulling] == [False]
+        pulling = [node for node in nodes.values() if not node.images.store.metadata(stored.digest).fetched]
+        assert [await node.images.garbage_collector.expendable(stored.digest) for node in pulling] == [False]
 
 
-async def test_a_tag_means_what_the_registry_says_and_a_digest_stays(
+async def test_tag_follows_registry_and_digest_stays_pinned(
     tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVED_KEEP_S", 0.0)
+    monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVED_TTL_S", 0.0)
     first = registry.push("team/moving", "latest", CONFIG, LAYERS)
     async with cluster(tmp_path, "n1") as nodes:
         node = nodes["n1"]
@@ -148,28 +148,28 @@ async def test_a_tag_means_what_the_registry_says_and_a_digest_stays(
         assert ((await node.pull(repository)) / "srv/version").read_text() == "2"
 
 
-async def test_nothing_is_asked_of_a_registry_that_is_not_allowed(tmp_path: Path, registry: DockerRegistry) -> None:
-    front = Front(registry, lambda path, headers: None)
+async def test_disallowed_registry_receives_no_requests(tmp_path: Path, registry: DockerRegistry) -> None:
+    proxy = RegistryProxy(registry, lambda path, headers: None)
     try:
         async with cluster(tmp_path, "n1") as nodes:
             node = nodes["n1"]
-            for name in ("nosuch", "ghcr.io/team/app", f"{front.host}/team/app:1.2", f"{front.host}/a@{digest(b'')}"):
+            for name in ("nosuch", "ghcr.io/team/app", f"{proxy.host}/team/app:1.2", f"{proxy.host}/a@{digest(b'')}"):
                 with pytest.raises(UnknownImage, match="allowed"):
                     await node.images.digest_of(name)
-            await node.registries.allow(Registry(front.host, plain_http=True), None)
-            await node.images.digest_of(f"{front.host}/team/app:1.2")
-            await node.registries.forbid(front.host)
-            asked = len(front.asked)
+            await node.registries.allow(Registry(proxy.host, plain_http=True), None)
+            await node.images.digest_of(f"{proxy.host}/team/app:1.2")
+            await node.registries.forbid(proxy.host)
+            request_count = len(proxy.requests)
             with pytest.raises(UnknownImage, match="allowed"):
-                await node.images.digest_of(f"{front.host}/team/app:1.2")
+                await node.images.digest_of(f"{proxy.host}/team/app:1.2")
             with pytest.raises(NotFound):
-                await node.registries.forbid(front.host)
-            assert len(front.asked) == asked > 0
+                await node.registries.forbid(proxy.host)
+            assert len(proxy.requests) == request_count > 0
     finally:
-        front.stop()
+        proxy.stop()
 
 
-async def test_the_image_for_this_platform_is_chosen(tmp_path: Path, registry: DockerRegistry) -> None:
+async def test_image_for_local_platform_is_selected(tmp_path: Path, registry: DockerRegistry) -> None:
     other = configuration(NEXT).replace(PLATFORM["architecture"].encode(), b"s390x")
     manifests = [
         {**registry.push("team/many", "", other, NEXT), "platform": {"os": "linux", "architecture": "s390x"}},
@@ -189,7 +189,7 @@ async def test_the_image_for_this_platform_is_chosen(tmp_path: Path, registry: D
             await nodes["n1"].pull(f"{registry.host}/team/many:others")
 
 
-async def test_a_login_over_tls_with_an_authority_of_ones_own(tmp_path: Path, tls: Path) -> None:
+async def test_login_over_tls_with_custom_certificate_authority(tmp_path: Path, tls: Path) -> None:
     (tmp_path / "users").write_text(HASHED)
     auth = {"htpasswd": {"realm": "tests", "path": str(tmp_path / "users")}}
     closed_registry = DockerRegistry(tmp_path / "closed", free_port(), tls, auth=auth)
@@ -217,170 +217,164 @@ async def test_a_login_over_tls_with_an_authority_of_ones_own(tmp_path: Path, tl
         closed_registry.stop()
 
 
-async def test_tokens_are_had_from_where_the_registry_says_if_that_is_allowed(
-    tmp_path: Path, tls: Path, registry: DockerRegistry
-) -> None:
-    given: list[str] = []
+async def test_token_server_is_used_only_if_allowed(tmp_path: Path, tls: Path, registry: DockerRegistry) -> None:
+    authorizations: list[str] = []
 
-    def play(path: str, headers: dict[str, str]) -> Answer | None:
-        asked = parse_qs(urlsplit(path).query)
-        given.append(headers.get("authorization", ""))
-        repository = asked.get("scope", ["repository::pull"])[0].split(":")[1]
-        return 200, {}, b'{"token": "%s"}' % token(tls, asked["service"][0], repository).encode()
+    def intercept(path: str, headers: dict[str, str]) -> Response | None:
+        query = parse_qs(urlsplit(path).query)
+        authorizations.append(headers.get("authorization", ""))
+        repository = query.get("scope", ["repository::pull"])[0].split(":")[1]
+        return 200, {}, b'{"token": "%s"}' % token(tls, query["service"][0], repository).encode()
 
-    realm = Front(registry, play)
+    realm = RegistryProxy(registry, intercept)
     auth = {"realm": f"http://{realm.host}/token", "service": "s", "issuer": "tests", "rootcertbundle": f"{tls}.pem"}
     token_registry = DockerRegistry(tmp_path / "tokens", free_port(), auth={"token": auth})
     # What was pushed to the open one lies in files.
-    os.symlink(registry._folder / "store", tmp_path / "tokens/store")
+    os.symlink(registry._directory / "store", tmp_path / "tokens/store")
     try:
         async with cluster(tmp_path, "n1") as nodes:
             node, name = nodes["n1"], f"{token_registry.host}/team/app:1.2"
             await node.registries.allow(Registry(token_registry.host, plain_http=True), None)
             with pytest.raises(UnknownImage, match=f"--beside {realm.host}"):
                 await node.images.digest_of(name)
-            assert given == []
+            assert authorizations == []
             login = Registry(token_registry.host, plain_http=True, user=USER, beside=(realm.host,))
             await node.registries.allow(login, PASSWORD)
             assert ((await node.pull(name)) / "srv/version").read_text() == "1"
-            assert set(given) == {f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"}
-            assert len(given) == 2, "one token for the login, one for the repository"
+            assert set(authorizations) == {f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"}
+            assert len(authorizations) == 2, "one token for the login, one for the repository"
     finally:
         token_registry.stop()
         realm.stop()
 
 
-def once(answer: Callable[[str], Answer | None]) -> Callable[[str, dict[str, str]], Answer | None]:
+def once(respond: Callable[[str], Response | None]) -> Callable[[str, dict[str, str]], Response | None]:
     """Say it the first time that a path is asked for."""
     seen: set[str] = set()
 
-    def play(path: str, headers: dict[str, str]) -> Answer | None:
+    def intercept(path: str, headers: dict[str, str]) -> Response | None:
         if path in seen:
             return None
         seen.add(path)
-        return answer(path)
+        return respond(path)
 
-    return play
+    return intercept
 
 
-async def pulled_by(tmp_path: Path, front: Front, **settings: object) -> str:
+async def pull_through(tmp_path: Path, proxy: RegistryProxy, **settings: object) -> str:
     """The version that is in the image then, or why there is none."""
     async with cluster(tmp_path, "n1") as nodes:
-        await nodes["n1"].registries.allow(Registry(front.host, plain_http=True, **settings), None)  # type: ignore[arg-type]
+        await nodes["n1"].registries.allow(Registry(proxy.host, plain_http=True, **settings), None)  # type: ignore[arg-type]
         try:
-            return ((await nodes["n1"].pull(f"{front.host}/team/app:1.2")) / "srv/version").read_text()
+            return ((await nodes["n1"].pull(f"{proxy.host}/team/app:1.2")) / "srv/version").read_text()
         except ImageError as error:
             return str(error)
 
 
-async def test_a_registry_that_wants_a_pause_gets_it(tmp_path: Path, registry: DockerRegistry) -> None:
-    front = Front(registry, once(lambda path: (429, {"retry-after": "1"}, b"") if LAYERS_AT(path) else None))
+async def test_retry_after_is_respected(tmp_path: Path, registry: DockerRegistry) -> None:
+    proxy = RegistryProxy(
+        registry, once(lambda path: (429, {"retry-after": "1"}, b"") if is_first_layer(path) else None)
+    )
     try:
-        begin = trio.current_time()
-        assert await pulled_by(tmp_path, front) == "1"
-        assert trio.current_time() - begin >= 1.0
+        start_s = trio.current_time()
+        assert await pull_through(tmp_path, proxy) == "1"
+        assert trio.current_time() - start_s >= 1.0
     finally:
-        front.stop()
+        proxy.stop()
 
 
-def LAYERS_AT(path: str) -> bool:
+def is_first_layer(path: str) -> bool:
     return path.endswith(digest(LAYERS[0]))
 
 
-async def test_a_broken_transfer_goes_on_where_it_was_also_after_a_restart(
-    tmp_path: Path, registry: DockerRegistry
-) -> None:
+async def test_interrupted_layer_download_resumes_also_after_restart(tmp_path: Path, registry: DockerRegistry) -> None:
     """The connection breaks, then the agent ends, then the layer is asked for from there on."""
     ranges: list[str] = []
 
-    def play(path: str, headers: dict[str, str]) -> Answer | None:
-        if not LAYERS_AT(path):
+    def intercept(path: str, headers: dict[str, str]) -> Response | None:
+        if not is_first_layer(path):
             return None
         ranges.append(headers.get("range", ""))
         if len(ranges) > 1:
             return (503, {"retry-after": "600"}, b"") if len(ranges) == 2 else None
         return 200, {"content-length": str(len(LAYERS[0]))}, LAYERS[0][:2_000_000]
 
-    front = Front(registry, play)
+    proxy = RegistryProxy(registry, intercept)
     try:
         with trio.move_on_after(30) as scope:
             async with cluster(tmp_path, "n1") as nodes, trio.open_nursery() as nursery:
                 node = nodes["n1"]
-                await node.registries.allow(Registry(front.host, plain_http=True), None)
-                nursery.start_soon(node.pull, f"{front.host}/team/app:1.2")
+                await node.registries.allow(Registry(proxy.host, plain_http=True), None)
+                nursery.start_soon(node.pull, f"{proxy.host}/team/app:1.2")
                 while len(ranges) < 2:
                     await trio.sleep(0.01)
                 nursery.cancel_scope.cancel()
         assert not scope.cancelled_caught
-        assert await pulled_by(tmp_path, front) == "1"
+        assert await pull_through(tmp_path, proxy) == "1"
         assert ranges == ["", "bytes=2000000-", "bytes=2000000-"]
     finally:
-        front.stop()
+        proxy.stop()
 
 
-async def test_layers_elsewhere_are_read_only_from_where_the_registry_may_keep_them(
-    tmp_path: Path, registry: DockerRegistry
-) -> None:
+async def test_layer_redirect_is_followed_only_to_allowed_hosts(tmp_path: Path, registry: DockerRegistry) -> None:
     logins: list[str] = []
 
-    def keep(path: str, headers: dict[str, str]) -> Answer | None:
+    def serve_blob(path: str, headers: dict[str, str]) -> Response | None:
         logins.append(headers.get("authorization", ""))
         return 200, {}, next(each for each in (CONFIG, *LAYERS) if path.endswith(digest(each)[7:]))
 
-    storage = Front(registry, keep)
+    storage = RegistryProxy(registry, serve_blob)
 
-    def send(path: str, headers: dict[str, str]) -> Answer | None:
+    def send(path: str, headers: dict[str, str]) -> Response | None:
         at = f"http://{storage.host}/kept/{path.rpartition(':')[2]}"
         return (307, {"location": at}, b"") if "/blobs/" in path else None
 
-    front = Front(registry, send)
+    proxy = RegistryProxy(registry, send)
     try:
-        assert f"--beside {storage.host}" in await pulled_by(tmp_path / "first", front)
+        assert f"--beside {storage.host}" in await pull_through(tmp_path / "first", proxy)
         assert logins == []
-        assert await pulled_by(tmp_path / "second", front, beside=(storage.host,)) == "1"
+        assert await pull_through(tmp_path / "second", proxy, beside=(storage.host,)) == "1"
         assert set(logins) == {""}
     finally:
-        front.stop()
+        proxy.stop()
         storage.stop()
 
 
-async def test_a_mirror_is_asked_first_and_the_registry_where_it_fails(
-    tmp_path: Path, registry: DockerRegistry
-) -> None:
-    mirror = Front(registry, lambda path, headers: (404, {}, b"") if "manifests" in path else None)
-    front = Front(registry, lambda path, headers: None)
+async def test_mirror_is_tried_first_with_fallback_to_registry(tmp_path: Path, registry: DockerRegistry) -> None:
+    mirror = RegistryProxy(registry, lambda path, headers: (404, {}, b"") if "manifests" in path else None)
+    proxy = RegistryProxy(registry, lambda path, headers: None)
     try:
         async with cluster(tmp_path, "n1") as nodes:
             node = nodes["n1"]
             await node.registries.allow(Registry(mirror.host, plain_http=True), None)
-            await node.registries.allow(Registry(front.host, plain_http=True, mirrors=(mirror.host,)), None)
-            assert ((await node.pull(f"{front.host}/team/app:1.2")) / "srv/version").read_text() == "1"
-        assert all("/manifests/" in each for each in front.asked)
-        assert sum("/blobs/" in each for each in mirror.asked) == 3
+            await node.registries.allow(Registry(proxy.host, plain_http=True, mirrors=(mirror.host,)), None)
+            assert ((await node.pull(f"{proxy.host}/team/app:1.2")) / "srv/version").read_text() == "1"
+        assert all("/manifests/" in each for each in proxy.requests)
+        assert sum("/blobs/" in each for each in mirror.requests) == 3
     finally:
-        front.stop()
+        proxy.stop()
         mirror.stop()
 
 
 @pytest.mark.parametrize("what", ["manifest", "layer"])
-async def test_a_registry_that_lies_is_found_out(tmp_path: Path, registry: DockerRegistry, what: str) -> None:
-    def lie(path: str, headers: dict[str, str]) -> Answer | None:
-        if what == "layer" and LAYERS_AT(path):
+async def test_content_with_wrong_digest_is_rejected(tmp_path: Path, registry: DockerRegistry, what: str) -> None:
+    def send_wrong_content(path: str, headers: dict[str, str]) -> Response | None:
+        if what == "layer" and is_first_layer(path):
             return 200, {}, bytes(len(LAYERS[0]))
         if what == "manifest" and "/manifests/sha256" in path:
             return 200, {}, b"{}"
         return None
 
-    front = Front(registry, lie)
+    proxy = RegistryProxy(registry, send_wrong_content)
     try:
-        trouble = await pulled_by(tmp_path, front)
-        assert "wanted was" in trouble
-        assert "\n" not in trouble
+        error_message = await pull_through(tmp_path, proxy)
+        assert "wanted was" in error_message
+        assert "\n" not in error_message
     finally:
-        front.stop()
+        proxy.stop()
 
 
-async def test_what_a_registry_does_not_have_or_say_is_told(tmp_path: Path, registry: DockerRegistry) -> None:
+async def test_missing_image_and_unreachable_registry_are_reported(tmp_path: Path, registry: DockerRegistry) -> None:
     async with cluster(tmp_path, "n1") as nodes:
         node = nodes["n1"]
         await node.registries.allow(Registry(registry.host, plain_http=True), None)
@@ -395,81 +389,81 @@ async def test_what_a_registry_does_not_have_or_say_is_told(tmp_path: Path, regi
             await node.images.digest_of(f"{silent}/app")
 
 
-async def test_a_registry_that_is_silent_holds_nobody_up(
+async def test_unresponsive_registry_does_not_block_jobs(
     tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What it had is what its names mean meanwhile."""
-    monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVED_KEEP_S", 0.0)
-    let_go = threading.Event()
-    front = Front(registry, lambda path, headers: None)
+    monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVED_TTL_S", 0.0)
+    resume = threading.Event()
+    proxy = RegistryProxy(registry, lambda path, headers: None)
     try:
         async with cluster(tmp_path, "n1") as nodes:
-            node, name = nodes["n1"], f"{front.host}/team/app:1.2"
-            await node.registries.allow(Registry(front.host, plain_http=True), None)
+            node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
+            await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             await node.pull(name)
-            front.before = let_go.wait
-            monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVE_PATIENCE_S", 0.5)
-            begin = trio.current_time()
+            proxy.before = resume.wait
+            monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVE_TIMEOUT_S", 0.5)
+            start_s = trio.current_time()
             for _ in range(40):
                 await node.pull(name)
-            assert trio.current_time() - begin < 40 * 0.5 / 2, "one of them waits, and not each"
+            assert trio.current_time() - start_s < 40 * 0.5 / 2, "one of them waits, and not each"
             with pytest.raises(RegistryUnavailable, match=r"no answer .* \(asked by n1\)"):
-                await node.images.digest_of(f"{front.host}/team/other")
+                await node.images.digest_of(f"{proxy.host}/team/other")
     finally:
-        let_go.set()
-        front.stop()
+        resume.set()
+        proxy.stop()
 
 
-async def test_a_login_outlives_the_key_it_was_sealed_under(tmp_path: Path) -> None:
+async def test_registry_login_survives_key_rotation(tmp_path: Path) -> None:
     """Also on a node that was away while the keys changed, whatever it had."""
-    ring, away_ring = (KeyRing(b"k" * 32) for _ in range(2))
-    here, away = (
+    ring, offline_ring = (KeyRing(b"k" * 32) for _ in range(2))
+    here, offline = (
         AllowedRegistries(tmp_path / name, SecretBox(ring_, PURPOSE))
-        for name, ring_ in (("here", ring), ("away", away_ring))
+        for name, ring_ in (("here", ring), ("away", offline_ring))
     )
-    await here.give(here.prepare(Registry("a", user=USER), PASSWORD))
-    away.merge(here.entries())
-    for each in (ring, away_ring):
+    await here.put(here.prepare(Registry("a", user=USER), PASSWORD))
+    offline.merge(here.entries())
+    for each in (ring, offline_ring):
         each.use(each.add(b"n" * 32))
-    assert here.seal_anew()
-    for each in (ring, away_ring):
+    assert here.reencrypt()
+    for each in (ring, offline_ring):
         each.replace(b"n" * 32)
-    assert away.password(away.entries()[0]) is None
-    here.merge(away.entries())
-    away.merge(here.entries())
-    for node in (here, away):
+    assert offline.password(offline.entries()[0]) is None
+    here.merge(offline.entries())
+    offline.merge(here.entries())
+    for node in (here, offline):
         assert [node.password(each) for each in node.entries()] == [PASSWORD]
 
 
-async def test_a_change_of_keys_on_a_full_disk_ends_no_agent(tmp_path: Path) -> None:
+async def test_key_rotation_on_full_disk_does_not_stop_agent(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     ring = KeyRing(b"k" * 32)
     allowed = AllowedRegistries(tmp_path / "data" / "registries", SecretBox(ring, PURPOSE))
     shared = SharedRegistries(allowed, RegistryClient(allowed), Wire().join("n1"), list)
-    await allowed.give(allowed.prepare(Registry("a", user=USER), PASSWORD))
+    await allowed.put(allowed.prepare(Registry("a", user=USER), PASSWORD))
     ring.use(ring.add(b"n" * 32))
     (tmp_path / "data").rename(tmp_path / "away")
-    await shared.seal_anew()
+    await shared.reencrypt()
     assert allowed.password(allowed.entries()[0]) == PASSWORD
 
 
-async def test_a_pull_says_how_far_it_is(
-    tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_pull_reports_progress(tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.containers.images.registry.cluster_pulls.POLL_S", 0.05)
-    front = Front(registry, once(lambda path: (429, {"retry-after": "1"}, b"") if LAYERS_AT(path) else None))
+    proxy = RegistryProxy(
+        registry, once(lambda path: (429, {"retry-after": "1"}, b"") if is_first_layer(path) else None)
+    )
     try:
         async with cluster(tmp_path, "n1", "n2") as nodes, trio.open_nursery() as nursery:
-            node, name = nodes["n1"], f"{front.host}/team/app:1.2"
-            await node.registries.allow(Registry(front.host, plain_http=True), None)
+            node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
+            await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             image = await node.images.digest_of(name)
             nursery.start_soon(node.pull, name)
             with trio.fail_after(5):
-                while not (said := node.images.fetch_progress(image, name)).endswith(("%", "% (on n2)")):
+                while not (progress := node.images.fetch_progress(image, name)).endswith(("%", "% (on n2)")):
                     await trio.sleep(0.01)
-            assert said.startswith(f"pulling image {name}: ")
+            assert progress.startswith(f"pulling image {name}: ")
     finally:
-        front.stop()
+        proxy.stop()
 
 
 @pytest.mark.parametrize(
@@ -483,7 +477,7 @@ async def test_a_pull_says_how_far_it_is(
         Registry("a", authorities="-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----"),
     ],
 )
-async def test_what_can_not_be_meant_is_refused(tmp_path: Path, registry: Registry) -> None:
+async def test_invalid_registry_settings_are_rejected(tmp_path: Path, registry: Registry) -> None:
     allowed = AllowedRegistries(tmp_path / "registries", SecretBox(None, PURPOSE))
     with pytest.raises(InvalidValue):
         allowed.prepare(registry, None)
@@ -491,14 +485,14 @@ async def test_what_can_not_be_meant_is_refused(tmp_path: Path, registry: Regist
         allowed.prepare(Registry("a", user="b"), "c")
 
 
-async def test_what_could_not_be_written_is_not_in_force(tmp_path: Path) -> None:
-    folder = tmp_path / "data"
-    folder.mkdir()
-    allowed = AllowedRegistries(folder / "registries", SecretBox(None, PURPOSE))
-    kept = await allowed.give(Registry("a"))
-    folder.rename(tmp_path / "away")
+async def test_change_that_cannot_be_persisted_has_no_effect(tmp_path: Path) -> None:
+    directory = tmp_path / "data"
+    directory.mkdir()
+    allowed = AllowedRegistries(directory / "registries", SecretBox(None, PURPOSE))
+    saved = await allowed.put(Registry("a"))
+    directory.rename(tmp_path / "away")
     with pytest.raises(OSError):
-        await allowed.give(Registry("b"))
+        await allowed.put(Registry("b"))
     with pytest.raises(OSError):
         await allowed.forbid("a")
-    assert allowed.entries() == [kept]
+    assert allowed.entries() == [saved]

@@ -22,7 +22,9 @@ LATER = "Wed, 21 Oct 2026 07:28:00 GMT"
         ([r'Basic realm="the \"old\" one"'], "basic", {"realm": 'the "old" one'}),
     ],
 )
-def test_a_challenge_is_found_among_others(headers: list[str], scheme: str, parameters: dict[str, str]) -> None:
+def test_supported_challenge_is_selected_among_several(
+    headers: list[str], scheme: str, parameters: dict[str, str]
+) -> None:
     challenge = best_challenge(headers)
     assert challenge is not None
     assert (challenge.scheme, challenge.parameters) == (scheme, parameters)
@@ -40,5 +42,5 @@ def test_a_challenge_is_found_among_others(headers: list[str], scheme: str, para
         ("", LATER, None),
     ],
 )
-def test_a_pause_is_counted_by_the_registrys_clock(value: str, date: str, expected: float | None) -> None:
+def test_retry_after_is_measured_by_registry_clock(value: str, date: str, expected: float | None) -> None:
     assert retry_after_s(value, date) == expected

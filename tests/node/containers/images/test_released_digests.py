@@ -66,7 +66,7 @@ DIGESTS: dict[str, tuple[Callable[[], bytes], str]] = {
 
 
 @pytest.mark.parametrize("kind", DIGESTS)
-async def test_the_same_files_have_the_digest_they_always_had(tmp_path: Path, kind: str) -> None:
+async def test_digests_match_first_release(tmp_path: Path, kind: str) -> None:
     make, expected = DIGESTS[kind]
     store = await ImageStore.open(tmp_path / "images")
 

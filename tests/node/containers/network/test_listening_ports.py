@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.network.listening_ports import instead_of
+from node.containers.network.listening_ports import unreachable_port_hint
 
 HEAD = "  sl  local_address rem_address   st\n"
 LOOPBACK, EVERYWHERE = "0100007F", "00000000"
@@ -22,7 +22,7 @@ LOOPBACK, EVERYWHERE = "0100007F", "00000000"
         ([], ""),
     ],
 )
-def test_a_refused_connection_is_explained(tmp_path: Path, listens: list[tuple[str, int]], said: str) -> None:
+def test_refused_connection_is_explained(tmp_path: Path, listens: list[tuple[str, int]], said: str) -> None:
     lines = [f"  {at}: {address}:{port:04X} 0:0 0A\n" for at, (address, port) in enumerate(listens)]
     (tmp_path / "tcp").write_text(HEAD + "".join(lines))
-    assert instead_of(8080, tmp_path) == said
+    assert unreachable_port_hint(8080, tmp_path) == said

@@ -15,16 +15,23 @@ import pytest
 from node.containers.network.bridges import has_ipv6
 from node.containers.network.host_networks import HostRoute
 from node.containers.network.listening_ports import listening_ports
-from node.containers.network.pools import Range
+from node.containers.network.pools import AddressRange
 from node.containers.network.rates import script
 from node.containers.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
-from node.containers.network.routes import changes, not_the_hosts, usable
-from node.containers.network.rules import RemoteContainer, RuleContext, added, all_rules, link_local, removed
+from node.containers.network.routes import changes, usable, without_conflicts
+from node.containers.network.rules import (
+    RemoteContainer,
+    RuleContext,
+    add_attachment,
+    all_rules,
+    link_local,
+    remove_attachment,
+)
 
 INTERFACE = Interface("", "ffabc", "10.77.1.2", "fd77::2", "02:00:00:00:00:02")
 PORT = PublishedPort("tcp", 8080, 80)
 ANN = Attachment("1.0.1", "ann", 100_000, (INTERFACE,), (PORT,), True, 1_000_000, "1:10")
-SETTING = RuleContext("fofoca_test", ("br0",), (Range.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
+SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
 LOAD = """
 import sys
 from node.containers.network.nftables import Nftables
@@ -50,7 +57,7 @@ assert listing() == "", listing()
 
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
-def test_the_kernel_takes_all_of_it_and_gives_all_of_it_back() -> None:
+def test_kernel_accepts_all_rules_and_removal_restores_state() -> None:
     command = ["unshare", "--net", sys.executable, "-c", LOAD.replace("SOURCE", SOURCE)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == 0, done.stderr
@@ -68,13 +75,13 @@ exec "$@"
 
 @pytest.mark.root
 @pytest.mark.skipif(not has_ipv6(), reason="no IPv6")
-def test_a_host_that_forwards_keeps_the_routes_that_routers_advertise_to_it() -> None:
-    look = (
+def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
+    program = (
         "from node.containers.network.bridges import *; forward(True); forward(True)\nfor name in ('up0', 'br8', "
         "'br9'): "
     )
-    look += "print((SETTINGS / 'ipv6/conf' / name / 'accept_ra').read_text().strip())"
-    command = ["unshare", "--net", "--mount", "sh", "-ec", ADVERTISED, "sh", sys.executable, "-c", look]
+    program += "print((SETTINGS / 'ipv6/conf' / name / 'accept_ra').read_text().strip())"
+    command = ["unshare", "--net", "--mount", "sh", "-ec", ADVERTISED, "sh", sys.executable, "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout.split() == ["2", "2", "1"], done.stderr
 
@@ -90,14 +97,14 @@ SETTING = RuleContext("fofoca_test", ("br0",), (Range.parse("10.77.1.0/24", "fd7
 """
 
 
-def test_every_line_that_adds_is_taken_back_in_turn() -> None:
-    forth, back = added("t", ANN).splitlines(), removed("t", ANN).splitlines()
-    assert len(forth) == len(back)
-    assert [line.split()[1:5] for line in forth] == [line.split()[1:5] for line in back[::-1]]
-    assert all(line.startswith("delete ") for line in back)
+def test_removal_undoes_each_added_line_in_reverse_order() -> None:
+    additions, removals = add_attachment("t", ANN).splitlines(), remove_attachment("t", ANN).splitlines()
+    assert len(additions) == len(removals)
+    assert [line.split()[1:5] for line in additions] == [line.split()[1:5] for line in removals[::-1]]
+    assert all(line.startswith("delete ") for line in removals)
 
 
-def test_the_rules_name_nothing_but_the_agents_own_tables() -> None:
+def test_rules_refer_only_to_agent_tables() -> None:
     text = all_rules(SETTING, [ANN], [RemoteContainer(100_000, "10.77.2.2")])
     assert {line.split()[2] for line in text.splitlines() if line.startswith(("table", "delete", "flush"))} <= {
         "fofoca_test",
@@ -107,11 +114,11 @@ def test_the_rules_name_nothing_but_the_agents_own_tables() -> None:
     }
 
 
-def test_a_link_local_address_is_made_as_kernels_do() -> None:
+def test_link_local_address_is_derived_like_the_kernel() -> None:
     assert link_local("02:68:72:b1:4d:94") == "fe80::68:72ff:feb1:4d94"
 
 
-def test_routes_follow_the_nodes_and_nothing_else() -> None:
+def test_route_changes_match_node_pools() -> None:
     now = {"10.77.2.0/24": "10.78.0.2", "10.77.3.0/24": "10.78.0.3"}
     wanted = {"10.77.2.0/24": "10.78.0.9", "10.77.4.0/24": "10.78.0.4"}
     assert changes(now, wanted) == [
@@ -125,7 +132,7 @@ def test_routes_follow_the_nodes_and_nothing_else() -> None:
     }
 
 
-def test_a_pool_that_is_a_network_of_the_hosts_gets_no_route() -> None:
+def test_pool_that_conflicts_with_host_network_gets_no_route() -> None:
     def route(network: str, protocol: str, via: str = "") -> HostRoute:
         return HostRoute(ip_network(network), "eth0", via, protocol, protocol == "kernel")
 
@@ -138,7 +145,7 @@ def test_a_pool_that_is_a_network_of_the_hosts_gets_no_route() -> None:
         route("10.77.7.128/25", "kernel"),
     ]
     pools = ["192.168.0.0/16", "192.168.7.0/24", *(f"10.77.{number}.0/24" for number in (1, 5, 6, 7, 8)), "fd77::/64"]
-    assert [*not_the_hosts(dict.fromkeys(pools, "192.168.0.9"), existing)] == [
+    assert [*without_conflicts(dict.fromkeys(pools, "192.168.0.9"), existing)] == [
         "10.77.6.0/24",
         "10.77.7.0/24",
         "10.77.8.0/24",
@@ -146,21 +153,21 @@ def test_a_pool_that_is_a_network_of_the_hosts_gets_no_route() -> None:
     ]
 
 
-def test_a_rate_is_told_in_bits_and_lets_a_packet_pass() -> None:
+def test_rate_is_given_in_bits_with_burst_for_one_packet() -> None:
     assert script("/sbin/tc", "ffabc", 1000).endswith("root tbf rate 8000bit burst 16384 latency 100ms\n")
 
 
-def test_an_attachment_survives_a_restart_and_its_address_rests_once_it_is_dropped(tmp_path: Path) -> None:
+def test_attachment_survives_restart_and_dropped_address_cools_down(tmp_path: Path) -> None:
     records = AttachmentRecords(tmp_path)
     records.put(ANN)
     assert AttachmentRecords(tmp_path).attachments == {"1.0.1": ANN}
     records.drop("1.0.1")
     again = AttachmentRecords(tmp_path)
     assert again.attachments == {}
-    assert list(again.resting()) == ["10.77.1.2"]
+    assert list(again.quarantined()) == ["10.77.1.2"]
 
 
-def test_a_container_is_forgotten_where_that_can_not_be_written(tmp_path: Path) -> None:
+def test_attachment_is_dropped_even_if_record_cannot_be_written(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     records = AttachmentRecords(tmp_path / "data")
     records.put(ANN)
@@ -172,7 +179,7 @@ def test_a_container_is_forgotten_where_that_can_not_be_written(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 300])
-def test_a_record_that_a_power_loss_emptied_keeps_no_agent_from_starting(tmp_path: Path, content: bytes) -> None:
+def test_record_emptied_by_power_loss_does_not_prevent_startup(tmp_path: Path, content: bytes) -> None:
     records = AttachmentRecords(tmp_path)
     records.put(ANN)
     records.put(msgspec.structs.replace(ANN, name="2.0.1"))
@@ -180,6 +187,6 @@ def test_a_record_that_a_power_loss_emptied_keeps_no_agent_from_starting(tmp_pat
     assert AttachmentRecords(tmp_path).attachments == {"1.0.1": ANN}
 
 
-def test_ports_that_the_host_listens_on_are_found() -> None:
+def test_listening_host_ports_are_detected() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert ("tcp", server.getsockname()[1]) in listening_ports()

@@ -9,7 +9,7 @@ import pytest
 from node.containers.network.bridges import MTU_DEFAULT, uplink_mtu
 from node.containers.network.dns.search_domains import search_domains
 
-OWN = ("job-1.fofoca", "fofoca")
+CLUSTER_DOMAINS = ("job-1.fofoca", "fofoca")
 
 
 @pytest.mark.parametrize(
@@ -23,18 +23,16 @@ OWN = ("job-1.fofoca", "fofoca")
         (f"search {'x' * 240} b\n", " b"),
     ],
 )
-def test_search_domains_of_the_host_follow_our_own_as_far_as_c_libraries_read(
-    tmp_path: Path, text: str, further: str
-) -> None:
+def test_host_search_domains_follow_cluster_domains_within_libc_limits(tmp_path: Path, text: str, further: str) -> None:
     (tmp_path / "resolv.conf").write_text(text)
-    assert search_domains(OWN, tmp_path / "resolv.conf") == " ".join(OWN) + further
+    assert search_domains(CLUSTER_DOMAINS, tmp_path / "resolv.conf") == " ".join(CLUSTER_DOMAINS) + further
 
 
-def test_a_host_without_resolv_conf_has_none(tmp_path: Path) -> None:
-    assert search_domains(OWN, tmp_path / "resolv.conf") == " ".join(OWN)
+def test_host_without_resolv_conf_adds_no_search_domains(tmp_path: Path) -> None:
+    assert search_domains(CLUSTER_DOMAINS, tmp_path / "resolv.conf") == " ".join(CLUSTER_DOMAINS)
 
 
-def test_packets_are_as_large_as_the_best_way_out_takes(tmp_path: Path) -> None:
+def test_mtu_comes_from_best_default_route(tmp_path: Path) -> None:
     head = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
     (tmp_path / "route").write_text(
         f"{head}nosuch 00000000 010200C0 0003 0 0 9 00000000 0 0 0\nlo 00000000 010200C0 0003 0 0 1 00000000 0 0 0\n"

@@ -16,14 +16,14 @@ import trio.testing
 from msgspec.structs import replace
 
 from node.containers.network import known_cluster
-from node.containers.network.bridges import NothingFree
+from node.containers.network.bridges import PoolExhausted
 from node.containers.network.dns import service_names
 from node.containers.network.dns.messages import SRV, A, Target
 from node.containers.network.dns.names import Requester, parse_service
 from node.containers.network.dns.server import Resolver
 from node.containers.network.dns.service_names import ServiceNames
-from node.containers.network.pools import PortPool, Range
-from node.containers.network.rules import EARLY_REFUSAL, HURRY, RuleContext, all_rules, probe, services_changed
+from node.containers.network.pools import AddressRange, PortPool
+from node.containers.network.rules import EARLY_REFUSAL, SYN_TIMEOUTS, RuleContext, all_rules, probe, services_changed
 from node.containers.network.services.loopback_ports import LoopbackPorts
 from node.containers.network.services.service_addresses import (
     POOL,
@@ -37,10 +37,10 @@ from scheduler.model.service import Instance, InstanceState, ServedPort
 from scheduler.model.task import AllocationId
 
 
-def instance(job: int, node: int, *, born: int = 1, port: int = 8088, open_: bool = False) -> Instance:
+def instance(job: int, node: int, *, created: int = 1, port: int = 8088, open_: bool = False) -> Instance:
     addresses = (f"10.77.{node}.{job}", f"fd77::{node}:{job}")
     ports = tuple(ServedPort("tcp", port, address, 8080, 8080) for address in addresses)
-    return Instance(AllocationId(job, 0, 1), "n1", born, 1, InstanceState.READY, addresses, ports, open_)
+    return Instance(AllocationId(job, 0, 1), "n1", created, 1, InstanceState.READY, addresses, ports, open_)
 
 
 PORT_ELSEWHERE = ServedPort("tcp", 8088, "10.0.0.2", 20001, 8080)
@@ -48,38 +48,40 @@ ONE, TWO = instance(2, 1), instance(3, 2)
 SERVED = {"ana/web": [("n1", ONE), ("n2", TWO)]}
 
 
-def test_a_port_leads_to_the_nodes_own_instances_which_see_who_asks_and_else_to_all_others():
-    (own,), (other,) = (routes_of(SERVED, node).values() for node in ("n1", "n3"))
-    assert (own.four, own.six, own.remote) == ((("10.77.1.2", 8080),), (("fd77::1:2", 8080),), ())
+def test_port_prefers_local_instances_and_falls_back_to_remote_ones():
+    (local,), (other,) = (routes_of(SERVED, node).values() for node in ("n1", "n3"))
+    assert (local.four, local.six, local.remote) == ((("10.77.1.2", 8080),), (("fd77::1:2", 8080),), ())
     assert other.four == (("10.77.1.2", 8080), ("10.77.2.3", 8080))
     assert set(other.remote) == {*other.four, *other.six}
 
 
-def test_a_local_port_leads_to_the_nodes_own_instances_alone():
+def test_local_port_routes_only_to_local_instances():
     port = ServedPort("tcp", 8088, "10.77.1.2", 8080, 8080, local=True)
     served = {"ana/web": [("n1", replace(ONE, ports=(port,)))]}
     assert routes_of(served, "n1")["tcp", 8088].four == (("10.77.1.2", 8080),)
     assert routes_of(served, "n2") == {}
 
 
-def test_behind_a_nodes_own_address_others_are_reached_at_published_ports_and_neighbours_directly():
+def test_unrouted_network_uses_published_ports_for_remote_instances_only():
     ports = (ServedPort("tcp", 80, "10.0.0.2", 20001, 8080),)
     hidden = Instance(AllocationId(1, 0, 1), "n1", 1, 1, InstanceState.READY, ("10.88.0.5",), ports)
     assert routes_of({"a/b": [("n2", hidden)]}, "n1")["tcp", 80].four == (("10.0.0.2", 20001),)
     assert routes_of({"a/b": [("n2", hidden)]}, "n2")["tcp", 80].four == (("10.88.0.5", 8080),)
 
 
-def test_of_two_services_with_one_port_the_first_made_has_it_on_every_node():
-    late = {"a/late": [("n1", instance(4, 1, born=9))]}
+def test_older_service_wins_port_conflict_on_every_node():
+    late = {"a/late": [("n1", instance(4, 1, created=9))]}
     assert routes_of({**late, **SERVED}, "n1") == routes_of({**SERVED, **late}, "n1") == routes_of(SERVED, "n1")
 
 
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft")
 @pytest.mark.parametrize(("address", "pool"), [("240.1.2.3", POOL), ("fdf0:f0ca::3", POOL6)])
-def test_the_kernel_takes_every_change(tmp_path: Path, address: str, pool: str):
-    pools = (Range.parse("10.77.1.0/24", "fd77::/64"),)
-    context = RuleContext("t", ("br0",), pools, range(1024, 2048), hurries=True, refuses=True, services=pool)
+def test_kernel_accepts_every_rule_change(tmp_path: Path, address: str, pool: str):
+    pools = (AddressRange.parse("10.77.1.0/24", "fd77::/64"),)
+    context = RuleContext(
+        "t", ("br0",), pools, range(1024, 2048), has_syn_timeout=True, has_early_reject=True, services=pool
+    )
     steps = [
         (routes_of(served, "n3"), {address: address_route(address, served["ana/web"], "n1", routed=routed)})
         for served, routed in (
@@ -90,7 +92,7 @@ def test_the_kernel_takes_every_change(tmp_path: Path, address: str, pool: str):
         )
     ]
     texts = [
-        *(probe("t", part) for part in (HURRY, EARLY_REFUSAL)),
+        *(probe("t", part) for part in (SYN_TIMEOUTS, EARLY_REFUSAL)),
         all_rules(context, (), (), *steps[0]),
         *(services_changed(context, before, after) for before, after in pairwise([*steps, ({}, {}), steps[0]])),
     ]
@@ -105,7 +107,7 @@ def test_the_kernel_takes_every_change(tmp_path: Path, address: str, pool: str):
     assert ("0 : fd77::1:2, 1 : fd77::2:3" if ":" in pool else "0 : 10.77.1.2, 1 : 10.77.2.3") in done.stdout
 
 
-def test_routes_outlive_the_agent(tmp_path: Path):
+def test_routes_survive_agent_restart(tmp_path: Path):
     assert known_cluster.read(tmp_path)[1:] == ({}, {})
     routes = {("tcp", 80): ServiceRoute((("10.0.0.1", 80),))}
     addresses = {"240.1.2.3": AddressRoute(("10.0.0.1",), ((("tcp", 80), (("10.0.0.2", 20001),)),))}
@@ -120,18 +122,18 @@ ADDRESSES = ServiceAddresses(ip_network(POOL))
 @pytest.fixture(autouse=True)
 def _routes(monkeypatch: pytest.MonkeyPatch) -> None:
     """This host has IPv4 routes to the containers of others, and no others."""
-    monkeypatch.setattr(service_names, "leads_to", lambda address: ":" not in address)
+    monkeypatch.setattr(service_names, "has_route_to", lambda address: ":" not in address)
 
 
 def names(*, open_: bool = False, port: int = 8088) -> ServiceNames:
     instances = [("n1", instance(2, 1, open_=open_, port=port)), ("n2", instance(3, 2, open_=open_, port=port))]
-    return ServiceNames("n1", lambda name: [("Ana", instances)] if name == "web" else [], ADDRESSES.of)
+    return ServiceNames("n1", lambda name: [("Ana", instances)] if name == "web" else [], ADDRESSES.address_of)
 
 
-def ask(known: ServiceNames, name: str, asker: str) -> list[str] | None:
+def resolve(known: ServiceNames, name: str, requester: str) -> list[str] | None:
     query = parse_service(name)
     assert query is not None
-    return sorted(known.addresses(query, asker)) if known.exists(query, asker) else None
+    return sorted(known.addresses(query, requester)) if known.exists(query, requester) else None
 
 
 def targets(known: ServiceNames, name: str) -> list[Target]:
@@ -145,55 +147,55 @@ def query(name: str, kind: int = A) -> bytes:
     return HEADER.pack(7, 0x0100, 1, 0, 0, 0) + labels + struct.pack("!HH", kind, 1)
 
 
-def test_a_service_has_one_address_for_its_owner_and_for_others_if_it_is_open():
-    own = [ADDRESSES.of("Ana/web")]
-    assert ask(names(), "web.fofoca", "Ana") == own
-    assert ask(names(), "web.ana.fofoca", "Ana") == own
-    assert ask(names(), "web.fofoca", "ben") is None
-    assert ask(names(), "web.ana.fofoca", "ben") is None
-    assert ask(names(open_=True), "web.ana.fofoca", "ben") == own
-    assert ask(names(), "shop.fofoca", "Ana") is None
+def test_service_address_resolves_for_owner_and_for_others_if_open():
+    expected = [ADDRESSES.address_of("Ana/web")]
+    assert resolve(names(), "web.fofoca", "Ana") == expected
+    assert resolve(names(), "web.ana.fofoca", "Ana") == expected
+    assert resolve(names(), "web.fofoca", "ben") is None
+    assert resolve(names(), "web.ana.fofoca", "ben") is None
+    assert resolve(names(open_=True), "web.ana.fofoca", "ben") == expected
+    assert resolve(names(), "shop.fofoca", "Ana") is None
 
 
-def test_an_instance_is_answered_with_the_addresses_that_can_be_reached():
-    assert ask(names(), "job-2.web.ana.fofoca", "Ana") == ["10.77.1.2", "fd77::1:2"]
-    assert ask(names(), "job-3.web.ana.fofoca", "Ana") == ["10.77.2.3"]
+def test_instance_resolves_only_to_reachable_addresses():
+    assert resolve(names(), "job-2.web.ana.fofoca", "Ana") == ["10.77.1.2", "fd77::1:2"]
+    assert resolve(names(), "job-3.web.ana.fofoca", "Ana") == ["10.77.2.3"]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_all_nodes_give_every_service_the_same_address_and_no_two_one(seed: int):
-    chance = Random(seed)
-    keys = {f"ana/web{number}": 0 for number in range(chance.randrange(2, 400))}
+def test_service_addresses_are_unique_and_identical_on_all_nodes(seed: int):
+    rng = Random(seed)
+    keys = {f"ana/web{number}": 0 for number in range(rng.randrange(2, 400))}
     pool = ip_network(f"10.{seed}.0.0/22")  # so small that many fall on one
-    known = ServiceAddresses(pool).follow(keys)
+    known = ServiceAddresses(pool).assign(keys)
     assert len(set(known.values())) == len(keys)
     assert all(ip_address(each) in [*pool.hosts()] for each in known.values())
-    assert ServiceAddresses(pool).follow(keys) == known, "on another node"
-    there = dict.fromkeys([*keys][: chance.randrange(1, len(keys))], 0)
-    younger = ServiceAddresses(pool).follow(there)
+    assert ServiceAddresses(pool).assign(keys) == known, "on another node"
+    there = dict.fromkeys([*keys][: rng.randrange(1, len(keys))], 0)
+    younger = ServiceAddresses(pool).assign(there)
     assert all(known[key] == younger[key] for key in there), "a service that is made takes nobody's address"
 
 
 def test_service_keeps_its_address_after_the_service_that_it_collided_with_is_removed():
     addresses = ServiceAddresses(ip_network(POOL))
-    older = addresses.follow({"bob/s7678": 0})["bob/s7678"]
-    shown_at_deploy = addresses.of("ana/s7511")
-    assert addresses.follow({"bob/s7678": 0, "ana/s7511": 0}) == {"bob/s7678": older, "ana/s7511": shown_at_deploy}
+    older = addresses.assign({"bob/s7678": 0})["bob/s7678"]
+    shown_at_deploy = addresses.address_of("ana/s7511")
+    assert addresses.assign({"bob/s7678": 0, "ana/s7511": 0}) == {"bob/s7678": older, "ana/s7511": shown_at_deploy}
     assert addresses.displaced == {"ana/s7511": 1}
-    assert addresses.follow({"ana/s7511": 1}) == {"ana/s7511": shown_at_deploy}
+    assert addresses.assign({"ana/s7511": 1}) == {"ana/s7511": shown_at_deploy}
     assert addresses.displaced == {}
 
 
-def test_where_other_nodes_containers_are_out_of_reach_published_ports_lead_there_and_all_others_to_neighbours():
+def test_unrouted_service_address_uses_published_ports_and_else_local_instances():
     far = Instance(AllocationId(9, 0, 1), "n2", 1, 1, InstanceState.READY, ("10.77.1.2",), (PORT_ELSEWHERE,))
     route = address_route("240.1.2.3", [("n1", ONE), ("n2", far)], "n1", routed=False)
-    places = (("10.0.0.2", 20001), ("10.77.1.2", 8080))
-    assert route == AddressRoute(("10.77.1.2",), ((("tcp", 8080), places), (("tcp", 8088), places)))
+    endpoints = (("10.0.0.2", 20001), ("10.77.1.2", 8080))
+    assert route == AddressRoute(("10.77.1.2",), ((("tcp", 8080), endpoints), (("tcp", 8088), endpoints)))
     assert address_route("240.1.2.3", SERVED["ana/web"], "n1", routed=True).instances == ("10.77.1.2", "10.77.2.3")
     assert address_route("fd00::3", SERVED["ana/web"], "n1", routed=True).instances == ("fd77::1:2", "fd77::2:3")
 
 
-def test_questions_for_its_ports_are_answered_with_all_instances():
+def test_srv_query_returns_all_instances():
     wanted = [
         Target("job-2.web.ana.fofoca", 8080, ("10.77.1.2", "fd77::1:2")),
         Target("job-3.web.ana.fofoca", 8080, ("10.77.2.3",)),
@@ -204,29 +206,29 @@ def test_questions_for_its_ports_are_answered_with_all_instances():
         assert targets(names(), f"{name}.fofoca") == [], name
 
 
-async def test_an_agent_that_has_just_begun_answers_once_it_knows(autojump_clock: trio.abc.Clock) -> None:
-    begun_s = trio.current_time()
+async def test_starting_agent_delays_dns_response_until_services_are_known(autojump_clock: trio.abc.Clock) -> None:
+    start_s = trio.current_time()
     known = ServiceNames(
-        "n1", lambda _: [("Ana", [("n1", ONE)])] if trio.current_time() - begun_s > 1 else None, ADDRESSES.of
+        "n1", lambda _: [("Ana", [("n1", ONE)])] if trio.current_time() - start_s > 1 else None, ADDRESSES.address_of
     )
-    got = await Resolver({"10.0.0.1": Requester("Ana", 7)}.get, lambda _: [], [], known).answer(
+    response = await Resolver({"10.0.0.1": Requester("Ana", 7)}.get, lambda _: [], [], known).resolve(
         query("web"), "10.0.0.1", 512
     )
-    assert got is not None
-    assert HEADER.unpack_from(got)[2:] == (1, 1, 0, 0)
+    assert response is not None
+    assert HEADER.unpack_from(response)[2:] == (1, 1, 0, 0)
 
 
-async def test_instances_go_along_with_their_addresses_as_far_as_there_is_room():
+async def test_srv_response_includes_addresses_as_far_as_they_fit():
     resolver = Resolver({"10.0.0.1": Requester("Ana", 7)}.get, lambda _: [], [], names())
-    for room, counts in ((512, (1, 2, 0, 3)), (160, (1, 2, 0, 1)), (100, (1, 0, 0, 0))):
-        got = await resolver.answer(query("_http._tcp.web", SRV), "10.0.0.1", room)
-        assert got is not None
-        assert len(got) <= room
-        assert HEADER.unpack_from(got)[2:] == counts
+    for bytes_max, counts in ((512, (1, 2, 0, 3)), (160, (1, 2, 0, 1)), (100, (1, 0, 0, 0))):
+        response = await resolver.resolve(query("_http._tcp.web", SRV), "10.0.0.1", bytes_max)
+        assert response is not None
+        assert len(response) <= bytes_max
+        assert HEADER.unpack_from(response)[2:] == counts
 
 
-async def test_loopback_leads_to_the_instances_as_long_as_the_port_is_a_services(nursery: trio.Nursery) -> None:
-    async def answer(stream: trio.SocketStream) -> None:
+async def test_loopback_port_forwards_to_instances_while_service_has_it(nursery: trio.Nursery) -> None:
+    async def echo(stream: trio.SocketStream) -> None:
         text = b""
         while piece := await stream.receive_some(100):
             text += piece
@@ -236,24 +238,24 @@ async def test_loopback_leads_to_the_instances_as_long_as_the_port_is_a_services
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     (free,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     at, port = listener.socket.getsockname()[1], free.socket.getsockname()[1]
-    nursery.start_soon(trio.serve_listeners, answer, [listener])
+    nursery.start_soon(trio.serve_listeners, echo, [listener])
     await free.aclose()
     ports = LoopbackPorts(nursery)
-    ports.follow({("tcp", port): ServiceRoute((("127.0.0.1", 1), ("127.0.0.1", at)))})
+    ports.update_routes({("tcp", port): ServiceRoute((("127.0.0.1", 1), ("127.0.0.1", at)))})
     await trio.testing.wait_all_tasks_blocked()
     for _ in range(4):
         async with await trio.open_tcp_stream("127.0.0.1", port) as client:
             await client.send_all(b"hello")
             await client.send_eof()
             assert await client.receive_some(100) == b"heard hello"
-    ports.follow({})
+    ports.update_routes({})
     await trio.testing.wait_all_tasks_blocked()
     with pytest.raises(OSError, match="all attempts"):
         await trio.open_tcp_stream("127.0.0.1", port)
 
 
-def test_a_job_does_not_get_a_services_port() -> None:
+def test_job_cannot_take_service_port() -> None:
     pool = PortPool(range(1024, 2048), range(1500, 1502), [])
-    with pytest.raises(NothingFree, match="is a service's"):
-        pool.take("tcp", 1501, (), {("tcp", 1501)})
-    assert pool.take("tcp", 0, (), {("tcp", 1500)}) == 1501
+    with pytest.raises(PoolExhausted, match="is a service's"):
+        pool.allocate("tcp", 1501, (), {("tcp", 1501)})
+    assert pool.allocate("tcp", 0, (), {("tcp", 1500)}) == 1501

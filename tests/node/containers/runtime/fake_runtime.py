@@ -32,8 +32,17 @@ from node.containers.runtime.errors import (
     UnknownContainerError,
     UpdateError,
 )
-from node.containers.runtime.protocol import COPY_HELPER, Entrance, Exit, LogChunk, Recovered, Stream, Usage, Whom
-from node.containers.runtime.spec import ContainerSpec, Feature, name_taken, with_limits
+from node.containers.runtime.protocol import (
+    COPY_HELPER,
+    AttachCommand,
+    Exit,
+    LogChunk,
+    RecoveredContainer,
+    SignalTarget,
+    Stream,
+    Usage,
+)
+from node.containers.runtime.spec import ContainerSpec, Feature, name_taken_error, with_limits
 from scheduler.placement.requirements import MISSING_LIMITS
 
 ALL_FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
@@ -87,7 +96,7 @@ class FakeRuntime:
         return ALL_FEATURES
 
     @property
-    def squeezer(self) -> None:
+    def throttler(self) -> None:
         return None
 
     @property
@@ -100,12 +109,12 @@ class FakeRuntime:
     async def prepare(self, spec: ContainerSpec) -> None:
         await trio.lowlevel.checkpoint()
         if spec.name in self.host.containers:
-            raise name_taken(spec.name)
+            raise name_taken_error(spec.name)
         self.host.containers[spec.name] = _Container(spec)
         self.host.log.append(("prepare", spec.name))
 
     async def start(self, spec: ContainerSpec) -> int:
-        container = self._known(spec.name)
+        container = self._get_container(spec.name)
         await trio.sleep(self.host.start_delay_s)
         self.host.log.append(("start", spec.name))
         now_s = self._clock()
@@ -138,29 +147,29 @@ class FakeRuntime:
         elif word == "oom":
             container.plan(now_s, Exit(exit_code=KILLED, signal=9, oom_killed=True))
 
-    def _plan_stop(self, container: _Container, at_s: float, why: Exit, grace_s: float | None = None) -> None:
-        if grace_s != 0 and self._plan_signal(container, container.spec.stop_signal, at_s, why):
+    def _plan_stop(self, container: _Container, at_s: float, base_exit: Exit, grace_s: float | None = None) -> None:
+        if grace_s != 0 and self._plan_signal(container, container.spec.stop_signal, at_s, base_exit):
             return
         if container.spec.argv[0] in ("stubborn", "traps"):
             at_s += container.spec.stop_grace_s if grace_s is None else grace_s
-            container.plan(at_s, replace(why, exit_code=KILLED, signal=9))
+            container.plan(at_s, replace(base_exit, exit_code=KILLED, signal=9))
         else:
             code = KILLED if grace_s == 0 else 128 + signal.Signals[f"SIG{container.spec.stop_signal}"]
-            container.plan(at_s, replace(why, exit_code=code, signal=code - 128))
+            container.plan(at_s, replace(base_exit, exit_code=code, signal=code - 128))
 
     @staticmethod
-    def _plan_signal(container: _Container, name: str, at_s: float, why: Exit) -> bool:
+    def _plan_signal(container: _Container, name: str, at_s: float, base_exit: Exit) -> bool:
         """Whether its command traps the signal, and so ends by itself."""
         word, *rest = container.spec.argv
         if word != "traps" or rest[0] != name:
             return False
-        container.plan(at_s, replace(why, exit_code=int(rest[1])))
+        container.plan(at_s, replace(base_exit, exit_code=int(rest[1])))
         return True
 
     async def update(self, spec: ContainerSpec) -> None:
-        container = self._known(spec.name)
+        container = self._get_container(spec.name)
         await trio.lowlevel.checkpoint()
-        if container.started_s is None or self._settled(container) is not None:
+        if container.started_s is None or self._poll_exit(container) is not None:
             raise UpdateError(spec.name, "it does not run (any more)")
         if spec.memory_bytes and spec.memory_bytes < container.spec.memory_bytes // 2:
             raise UpdateError(spec.name, f"{container.spec.memory_bytes // 2} bytes are in use")
@@ -168,16 +177,16 @@ class FakeRuntime:
         self.host.log.append(("update", spec.name))
 
     async def stop(self, name: str, grace_s: float) -> None:
-        container = self._known(name)
+        container = self._get_container(name)
         await trio.lowlevel.checkpoint()
         self.host.log.append(("stop", name))
-        if self._settled(container) is None:
+        if self._poll_exit(container) is None:
             self._plan_stop(container, self._clock(), Exit(), grace_s)
 
-    async def signal(self, name: str, signal_name: str, whom: Whom) -> None:
+    async def signal(self, name: str, signal_name: str, target: SignalTarget) -> None:
         await trio.lowlevel.checkpoint()
         self._running(name, SignalError)
-        self.host.log.append((f"signal {signal_name} {whom}", name))
+        self.host.log.append((f"signal {signal_name} {target}", name))
 
     async def freeze(self, name: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -191,21 +200,21 @@ class FakeRuntime:
 
     def is_frozen(self, name: str) -> bool:
         container = self.host.containers.get(name)
-        return container is not None and container.frozen and self._settled(container) is None
+        return container is not None and container.frozen and self._poll_exit(container) is None
 
     def command_processes(self, name: str) -> set[int]:
         """`late S`: a command that is not there, on a host that takes so long to find that out."""
-        container = self._known(name)
-        return {1} if self._settled(container) is None and container.spec.argv[0] != "late" else set()
+        container = self._get_container(name)
+        return {1} if self._poll_exit(container) is None and container.spec.argv[0] != "late" else set()
 
-    def entrance(self, name: str, *, tty: bool = False) -> Entrance:
+    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
         """There is no inside: what follows runs on this host."""
         self._running(name, EnterError)
-        return Entrance((), (sys.executable, "-I", str(COPY_HELPER), "0"))
+        return AttachCommand((), (sys.executable, "-I", str(COPY_HELPER), "0"))
 
     def _running(self, name: str, error: type[FreezeError | EnterError | SignalError]) -> _Container:
-        container = self._known(name)
-        if container.started_s is None or self._settled(container) is not None:
+        container = self._get_container(name)
+        if container.started_s is None or self._poll_exit(container) is not None:
             raise error(name, "it does not run (any more)")
         return container
 
@@ -213,8 +222,8 @@ class FakeRuntime:
         await self.stop(name, 0)
 
     async def wait(self, name: str) -> Exit:
-        container = self._known(name)
-        while (ending := self._settled(container)) is None:
+        container = self._get_container(name)
+        while (ending := self._poll_exit(container)) is None:
             if container.started_s is None:
                 raise UnknownContainerError(f"container {name} was prepared, but not started")
             until_s = min(container.ends_at_s, container.lease_s)
@@ -223,7 +232,7 @@ class FakeRuntime:
         await trio.lowlevel.checkpoint()
         return ending
 
-    def _settled(self, container: _Container) -> Exit | None:
+    def _poll_exit(self, container: _Container) -> Exit | None:
         """Its exit, if by now it has ended."""
         now_s = self._clock()
         if container.exit is None and container.lease_s <= min(now_s, container.ends_at_s):
@@ -239,21 +248,21 @@ class FakeRuntime:
         return container.exit
 
     async def set_lease(self, name: str, lease_s: float) -> None:
-        container = self._known(name)
+        container = self._get_container(name)
         await trio.lowlevel.checkpoint()
         container.lease_s = self._clock() + lease_s
         container.wake()
 
-    async def recover(self) -> list[Recovered]:
+    async def recover(self) -> list[RecoveredContainer]:
         await trio.lowlevel.checkpoint()
         return [self._recovered(name, self.host.containers[name]) for name in sorted(self.host.containers)]
 
-    def _recovered(self, name: str, container: _Container) -> Recovered:
+    def _recovered(self, name: str, container: _Container) -> RecoveredContainer:
         if container.started_s is None and container.exit is None:
             error = "the agent ended before it was started"
             container.exit = Exit(error=error, ended_unix_s=self._clock())
-        ending = self._settled(container)
-        return Recovered(name, running=ending is None, exit=ending, spec=container.spec)
+        ending = self._poll_exit(container)
+        return RecoveredContainer(name, running=ending is None, exit=ending, spec=container.spec)
 
     async def remove(self, name: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -266,10 +275,10 @@ class FakeRuntime:
         return {
             name: Usage(memory_bytes=container.spec.memory_bytes // 2, cpu_ns=0, pids=1)
             for name, container in self.host.containers.items()
-            if container.started_s is not None and self._settled(container) is None
+            if container.started_s is not None and self._poll_exit(container) is None
         }
 
-    async def written(self, *, files: bool = False) -> Mapping[str, int]:
+    async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
         await trio.lowlevel.checkpoint()
         return dict.fromkeys(self.host.containers, 0)
 
@@ -289,16 +298,16 @@ class FakeRuntime:
         return Path("/nonexistent") / name / stream
 
     def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
-        output = self._known(name).output if stream == "stdout" else b""
+        output = self._get_container(name).output if stream == "stdout" else b""
         offset = min(offset, len(output))
         return LogChunk(offset, output[offset : offset + bytes_max], len(output))
 
     def await_reader(self, name: str, stream: Stream, offset: int, wait_s: float) -> None:
         """Nothing is ever dropped."""
-        self._known(name)
+        self._get_container(name)
 
     def link_logs(self, name: str, directory: Path) -> int:
-        output = self._known(name).output
+        output = self._get_container(name).output
         if output:
             (directory / "stdout").write_bytes(output)
         return len(output)
@@ -313,7 +322,7 @@ class FakeRuntime:
         for name in list(self.host.containers):
             await self.remove(name)
 
-    def _known(self, name: str) -> _Container:
+    def _get_container(self, name: str) -> _Container:
         try:
             return self.host.containers[name]
         except KeyError:

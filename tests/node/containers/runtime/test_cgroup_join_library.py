@@ -21,13 +21,13 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-def test_the_joining_library_changes_nothing_for_other_programs(library: Path) -> None:
+def test_join_library_does_not_affect_other_programs(library: Path) -> None:
     env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "/nowhere/tasks"}
     done = subprocess.run(["/bin/sh", "-c", "echo $FOFOCA_GROUPS"], env=env, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == (b"/nowhere/tasks\n", b"")
 
 
-def test_lxc_does_not_start_without_its_groups(library: Path) -> None:
+def test_lxc_does_not_start_if_it_cannot_join_its_cgroups(library: Path) -> None:
     env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "/dev/null:/nowhere/tasks"}
     done = subprocess.run([str(LXC), "--version"], env=env, capture_output=True, check=False)
     assert (done.returncode, done.stdout) == (126, b"")

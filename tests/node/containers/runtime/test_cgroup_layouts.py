@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.base.host.cgroups import CgroupError, Cgroups, DiskRate, Hierarchy, HugePageLimit, Layout, Limits, detect
-from node.base.host.cgroups.control_files import KNOBS, Write, ordered, writes
+from node.base.host.cgroups.control_files import CGROUP_SETTINGS, Write, diff_writes, order_memory_writes
 
 V1 = """\
 tmpfs /sys/fs/cgroup tmpfs rw 0 0
@@ -18,12 +18,12 @@ cgroup /sys/fs/cgroup/pids cgroup rw,relatime,pids 0 0
 cgroup /sys/fs/cgroup/systemd cgroup rw,relatime,xattr,name=systemd 0 0
 cgroup /run/elsewhere/memory cgroup rw,relatime,memory 0 0
 """
-V1_LESS = 8 * 4096
+V1_MARGIN_BYTES = 8 * 4096
 """On v1 the payload holds so much less than the container's own group below it."""
 LIMITS = Limits(memory_bytes=(64 << 20) + 1, cpu_milli=500, cpu_limit_milli=1500, pids_max=64)
 
 
-def test_v1_controllers_are_found_where_they_are_mounted() -> None:
+def test_v1_controllers_are_found_at_their_mount_points() -> None:
     layout = detect(V1, "4:memory:/\n3:cpu,cpuacct:/\n2:pids:/\n1:name=systemd:/init.scope\n0::/\n")
     mounts = {str(h.mount): h.controllers for h in layout.hierarchies}
     assert mounts == {
@@ -35,23 +35,25 @@ def test_v1_controllers_are_found_where_they_are_mounted() -> None:
     assert layout.unified is None
 
 
-def test_groups_are_made_beside_the_first_process_and_not_in_systemds_scope() -> None:
+def test_cgroups_are_created_beside_init_scope_and_not_inside_it() -> None:
     inside = detect("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n", "0::/docker/abc/init.scope\n")
     assert [str(h.mount) for h in inside.hierarchies] == ["/sys/fs/cgroup/docker/abc"]
 
 
 def changes(unified: bool, old: Limits, new: Limits) -> list[Write]:
-    return [write for knob in KNOBS for write in writes(knob.v2 if unified else knob.v1, old, new)]
+    return [
+        write for setting in CGROUP_SETTINGS for write in diff_writes(setting.v2 if unified else setting.v1, old, new)
+    ]
 
 
 def written(unified: bool, new: Limits, old: Limits | None = None) -> list[tuple[str, str]]:
     return [(write.file.names[0], write.text) for write in changes(unified, old or Limits(), new)]
 
 
-def test_limits_on_v1_come_in_the_order_the_kernel_takes() -> None:
+def test_v1_limits_are_written_in_order_that_kernel_accepts() -> None:
     assert written(False, LIMITS) == [
-        ("memory.limit_in_bytes", str((64 << 20) - V1_LESS)),
-        ("memory.memsw.limit_in_bytes", str((64 << 20) - V1_LESS)),
+        ("memory.limit_in_bytes", str((64 << 20) - V1_MARGIN_BYTES)),
+        ("memory.memsw.limit_in_bytes", str((64 << 20) - V1_MARGIN_BYTES)),
         ("cpu.shares", "512"),
         ("cpu.cfs_period_us", "100000"),
         ("cpu.cfs_quota_us", "150000"),
@@ -59,7 +61,7 @@ def test_limits_on_v1_come_in_the_order_the_kernel_takes() -> None:
     ]
 
 
-def test_limits_on_v2_are_written_in_its_own_files_and_units() -> None:
+def test_v2_limits_use_v2_files_and_units() -> None:
     assert written(True, LIMITS) == [
         ("memory.max", str(64 << 20)),
         ("memory.swap.max", "0"),
@@ -69,12 +71,12 @@ def test_limits_on_v2_are_written_in_its_own_files_and_units() -> None:
     ]
 
 
-def test_no_limits_no_writes() -> None:
+def test_no_limits_cause_no_writes() -> None:
     assert written(False, Limits()) == written(True, Limits()) == []
 
 
 @pytest.mark.parametrize("cpu_milli", [1, 10, 1000, 10_000_000])
-def test_weights_stay_in_the_kernels_range(cpu_milli: int) -> None:
+def test_weights_stay_within_kernel_range(cpu_milli: int) -> None:
     ((_, shares),), ((_, weight),) = (written(unified, Limits(cpu_milli=cpu_milli)) for unified in (False, True))
     assert 2 <= int(shares) <= 262_144
     assert 1 <= int(weight) <= 10_000
@@ -96,11 +98,11 @@ ALL = Limits(
 )
 
 
-def test_every_knob_on_v1() -> None:
+def test_every_setting_is_written_on_v1() -> None:
     limits = dataclasses.replace(ALL, swappiness=10, net_class=0x00010010)
     assert written(False, limits) == [
-        ("memory.limit_in_bytes", str((64 << 20) - V1_LESS)),
-        ("memory.memsw.limit_in_bytes", str((96 << 20) - V1_LESS)),
+        ("memory.limit_in_bytes", str((64 << 20) - V1_MARGIN_BYTES)),
+        ("memory.memsw.limit_in_bytes", str((96 << 20) - V1_MARGIN_BYTES)),
         ("memory.soft_limit_in_bytes", str(16 << 20)),
         ("memory.swappiness", "10"),
         ("cpu.shares", "2048"),
@@ -117,7 +119,7 @@ def test_every_knob_on_v1() -> None:
     ]
 
 
-def test_every_knob_on_v2() -> None:
+def test_every_setting_is_written_on_v2() -> None:
     limits = dataclasses.replace(ALL, memory_high_bytes=48 << 20, oom_group=True)
     assert written(True, limits) == [
         ("memory.max", str(64 << 20)),
@@ -137,23 +139,23 @@ def test_every_knob_on_v2() -> None:
 
 
 @pytest.mark.parametrize("unified", [False, True])
-def test_what_is_no_longer_limited_is_freed(unified: bool) -> None:
-    asked, freed = written(unified, ALL), written(unified, Limits(), ALL)
-    assert [file for file, _ in freed] == [file for file, _ in asked]
-    assert not set(freed) & set(asked)
+def test_removed_limit_is_reset(unified: bool) -> None:
+    applied, freed = written(unified, ALL), written(unified, Limits(), ALL)
+    assert [file for file, _ in freed] == [file for file, _ in applied]
+    assert not set(freed) & set(applied)
 
 
 @pytest.mark.parametrize("unified", [False, True])
-def test_what_stays_is_not_written_again(unified: bool) -> None:
+def test_unchanged_limit_is_not_rewritten(unified: bool) -> None:
     assert written(unified, ALL, ALL) == []
     (only,) = written(unified, dataclasses.replace(ALL, pids_max=9), ALL)
     assert only == ("pids.max", "9")
 
 
-def test_on_v1_memory_with_swap_grows_before_memory_and_shrinks_after_it() -> None:
+def test_v1_memsw_limit_grows_before_memory_limit_and_shrinks_after_it() -> None:
     small, large = Limits(memory_bytes=1 << 20), Limits(memory_bytes=1 << 30)
-    growing = ordered(changes(False, small, large), held_bytes=1 << 20)
-    shrinking = ordered(changes(False, large, small), held_bytes=1 << 30)
+    growing = order_memory_writes(changes(False, small, large), memsw_bytes=1 << 20)
+    shrinking = order_memory_writes(changes(False, large, small), memsw_bytes=1 << 30)
     assert [write.file.names[0] for write in growing] == ["memory.memsw.limit_in_bytes", "memory.limit_in_bytes"]
     assert [write.file.names[0] for write in shrinking] == ["memory.limit_in_bytes", "memory.memsw.limit_in_bytes"]
 
@@ -170,9 +172,9 @@ def test_on_v1_memory_with_swap_grows_before_memory_and_shrinks_after_it() -> No
         ("memory.max", "max\n", False),
     ],
 )
-def test_what_a_file_says_is_compared_in_the_kernels_own_form(file: str, content: str, holds: bool) -> None:
+def test_control_file_is_compared_in_kernel_format(file: str, content: str, holds: bool) -> None:
     write = next(write for write in changes(True, Limits(), ALL) if write.file.names[0] == file)
-    assert write.holds(content) is holds
+    assert write.is_applied(content) is holds
 
 
 def fake_v2(top: Path, controllers: str = "cpu memory pids") -> Layout:
@@ -181,7 +183,7 @@ def fake_v2(top: Path, controllers: str = "cpu memory pids") -> Layout:
     return Layout((Hierarchy(top, frozenset(controllers.split()), unified=True),))
 
 
-def test_a_controller_that_the_host_lacks_is_named(tmp_path: Path) -> None:
+def test_missing_controller_is_named_in_error(tmp_path: Path) -> None:
     groups = Cgroups("fofoca", fake_v2(tmp_path, "cpu memory"))
     with pytest.raises(CgroupError, match="no pids controller"):
         groups.create("a", Limits(pids_max=5))
@@ -189,7 +191,7 @@ def test_a_controller_that_the_host_lacks_is_named(tmp_path: Path) -> None:
         groups.create("a", Limits(swappiness=5))
 
 
-def test_a_value_that_does_not_stick_is_an_error(tmp_path: Path) -> None:
+def test_value_that_does_not_read_back_is_an_error(tmp_path: Path) -> None:
     layout = fake_v2(tmp_path)
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
@@ -199,7 +201,7 @@ def test_a_value_that_does_not_stick_is_an_error(tmp_path: Path) -> None:
         Cgroups("fofoca", layout).update("a", Limits(), Limits(pids_max=5))
 
 
-def test_a_weight_stands_among_the_containers_and_limits_around_the_payload(tmp_path: Path) -> None:
+def test_weight_is_set_on_container_cgroup_and_limits_on_payload(tmp_path: Path) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
     for file in (payload.parent / "cpu.weight", payload / "cpu.max"):
@@ -209,7 +211,7 @@ def test_a_weight_stands_among_the_containers_and_limits_around_the_payload(tmp_
     assert (payload / "cpu.max").read_text() == "50000 100000"
 
 
-def test_a_change_that_fails_half_way_is_taken_back(tmp_path: Path) -> None:
+def test_partially_failed_update_is_rolled_back(tmp_path: Path) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
     (payload / "memory.max").write_text(str(1 << 20))
@@ -221,7 +223,7 @@ def test_a_change_that_fails_half_way_is_taken_back(tmp_path: Path) -> None:
     assert (payload / "memory.max").read_text() == str(1 << 20)
 
 
-def test_on_v2_memory_below_what_is_in_use_is_refused_and_not_killed_for(tmp_path: Path) -> None:
+def test_v2_memory_limit_below_usage_is_rejected_instead_of_causing_oom_kill(tmp_path: Path) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
     for name, content in {"memory.max": 8 << 20, "memory.swap.max": 0, "memory.current": 5 << 20}.items():
@@ -232,7 +234,7 @@ def test_on_v2_memory_below_what_is_in_use_is_refused_and_not_killed_for(tmp_pat
     assert (payload / "memory.max").read_text() == str(8 << 20)
 
 
-def test_a_v1_list_stays_within_the_groups_above_at_every_step(tmp_path: Path) -> None:
+def test_v1_cpuset_stays_within_parent_cpuset_at_every_step(tmp_path: Path) -> None:
     mount = tmp_path / "cpuset"
     payload = mount / "fofoca" / "a" / "payload"
     (payload / "lxc").mkdir(parents=True)
@@ -245,7 +247,7 @@ def test_a_v1_list_stays_within_the_groups_above_at_every_step(tmp_path: Path) -
     assert [(payload / "cpuset.cpus").read_text(), (payload / "lxc/cpuset.cpus").read_text()] == ["0-7", "0-7"]
 
 
-def test_a_v2_list_is_never_emptied_for_processes_may_be_inside(tmp_path: Path) -> None:
+def test_v2_cpuset_is_never_emptied_because_processes_may_be_inside(tmp_path: Path) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
     (payload.parent / "cpuset.cpus.effective").write_text("0-7\n")
@@ -254,7 +256,7 @@ def test_a_v2_list_is_never_emptied_for_processes_may_be_inside(tmp_path: Path) 
     assert (payload / "cpuset.cpus").read_text() == "0-7"
 
 
-def test_v1_throttles_are_written_to_the_groups_below_too(tmp_path: Path) -> None:
+def test_v1_throttles_are_also_written_to_child_cgroups(tmp_path: Path) -> None:
     payload = tmp_path / "blkio" / "fofoca" / "a" / "payload"
     (payload / "lxc").mkdir(parents=True)
     name = "blkio.throttle.read_bps_device"
@@ -262,14 +264,14 @@ def test_v1_throttles_are_written_to_the_groups_below_too(tmp_path: Path) -> Non
         (group / name).write_text("")
     groups = Cgroups("fofoca", Layout((Hierarchy(tmp_path / "blkio", frozenset({"blkio"}), unified=False),)))
     limits = Limits(disks=(DiskRate("8:0", read_bytes=5),))
-    assert groups.own("a", limits) == [(False, name, "8:0 5")]
-    assert groups.mismatch("a", limits) is not None
+    assert groups.inner_writes("a", limits) == [(False, name, "8:0 5")]
+    assert groups.find_mismatch("a", limits) is not None
     groups.update("a", Limits(), limits)
     assert (payload / "lxc" / name).read_text() == "8:0 5"
-    assert groups.mismatch("a", limits) is None
+    assert groups.find_mismatch("a", limits) is None
 
 
-def test_the_containers_own_group_says_what_was_asked_for_and_a_v1_quota_is_free_there_meanwhile(
+def test_inner_cgroup_shows_requested_limits_and_v1_quota_can_change(
     tmp_path: Path,
 ) -> None:
     names = ("memory.limit_in_bytes", "cpu.cfs_period_us", "cpu.cfs_quota_us", "pids.max")
@@ -283,25 +285,25 @@ def test_the_containers_own_group_says_what_was_asked_for_and_a_v1_quota_is_free
         "fofoca", Layout((Hierarchy(tmp_path, frozenset({"memory", "cpu", "cpuacct", "pids"}), unified=False),))
     )
     inside = dict(zip(names, (str(64 << 20), "100000", "150000", "64"), strict=True))
-    assert groups.own("a", LIMITS) == [(False, name, value) for name, value in inside.items()]
+    assert groups.inner_writes("a", LIMITS) == [(False, name, value) for name, value in inside.items()]
     for limits in (LIMITS, dataclasses.replace(LIMITS, cpu_limit_milli=15_000, cpu_period_us=10_000), LIMITS):
         groups.update("a", Limits(), limits)
         assert (payload / "lxc/cpu.cfs_quota_us").read_text() == "150000"
         assert (payload / "lxc/cpu.cfs_period_us").read_text() == str(limits.cpu_period_us)
     assert {name: (payload / "lxc" / name).read_text() for name in names} == inside
-    assert (payload / names[0]).read_text() == str((64 << 20) - V1_LESS)
-    shown = [(f"{tmp_path}/fofoca/a/payload/lxc", name) for name in ("memory", "cpu", "cpuacct", "pids")]
-    assert groups.seen_inside("a", "lxc") == shown
-    assert Cgroups("fofoca", fake_v2(tmp_path)).seen_inside("a", "lxc") == [(f"{payload}/lxc", "")]
+    assert (payload / names[0]).read_text() == str((64 << 20) - V1_MARGIN_BYTES)
+    visible = [(f"{tmp_path}/fofoca/a/payload/lxc", name) for name in ("memory", "cpu", "cpuacct", "pids")]
+    assert groups.container_mounts("a", "lxc") == visible
+    assert Cgroups("fofoca", fake_v2(tmp_path)).container_mounts("a", "lxc") == [(f"{payload}/lxc", "")]
 
 
-def test_on_v2_the_groups_above_have_the_soft_limits_to_give_that_those_below_ask_for(tmp_path: Path) -> None:
+def test_v2_ancestors_get_sum_of_children_soft_limits(tmp_path: Path) -> None:
     """The kernel protects no more of a group's memory than all groups above it have (cgroup-v2.rst)."""
     for name in ("a", "b"):
         (tmp_path / "fofoca/n1" / name / "payload").mkdir(parents=True)
-    for folder in (tmp_path, *tmp_path.rglob("*")):
-        if folder.is_dir():
-            (folder / "memory.low").write_text("0")
+    for directory in (tmp_path, *tmp_path.rglob("*")):
+        if directory.is_dir():
+            (directory / "memory.low").write_text("0")
     groups = Cgroups("fofoca/n1", fake_v2(tmp_path, "memory"))
 
     def low(*groups: str) -> list[str]:
@@ -315,22 +317,22 @@ def test_on_v2_the_groups_above_have_the_soft_limits_to_give_that_those_below_as
     assert low("fofoca/n1/a", "fofoca/n1", "fofoca") == ["0", "4096", "4096"]
 
 
-def test_a_host_can_do_what_its_kernel_has_files_for(tmp_path: Path) -> None:
+def test_abilities_are_detected_from_control_files(tmp_path: Path) -> None:
     root = tmp_path / "fofoca"
     root.mkdir()
     for name in ("memory.max", "memory.swap.max", "memory.oom.group", "hugetlb.2MB.rsvd.max", "io.max"):
         (root / name).touch()
     groups = Cgroups("fofoca", fake_v2(tmp_path, "memory hugetlb"))
-    assert groups.abilities() == {"memory", "swap", "oom-group", "hugetlb-2MB"}
+    assert groups.supported_settings() == {"memory", "swap", "oom-group", "hugetlb-2MB"}
 
 
-def test_the_shared_groups_are_no_containers(tmp_path: Path) -> None:
+def test_shared_cgroups_are_not_listed_as_containers(tmp_path: Path) -> None:
     for name in ("_pivot", "_supervisors", "1.1.1"):
         (tmp_path / "fofoca" / name).mkdir(parents=True)
     assert Cgroups("fofoca", fake_v2(tmp_path)).names() == {"1.1.1"}
 
 
-def test_counters_of_v2_are_read_from_v2s_files(tmp_path: Path) -> None:
+def test_v2_counters_are_read_from_v2_files(tmp_path: Path) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
     for name, content in {
@@ -342,7 +344,7 @@ def test_counters_of_v2_are_read_from_v2s_files(tmp_path: Path) -> None:
     assert Cgroups("fofoca", fake_v2(tmp_path)).usage("a") == (4096, 1_500_000, 3)
 
 
-def test_a_container_that_is_being_started_has_no_counters_yet_and_right_ones_later(tmp_path: Path) -> None:
+def test_starting_container_has_no_counters_yet_and_correct_ones_later(tmp_path: Path) -> None:
     mounts = {"memory": tmp_path / "memory", "cpu": tmp_path / "cpu", "cpuacct": tmp_path / "cpuacct"}
     groups = Cgroups("fofoca", Layout(tuple(Hierarchy(p, frozenset({n}), unified=False) for n, p in mounts.items())))
     contents = {"memory": ("memory.usage_in_bytes", "1"), "cpu": ("cpu.stat", "nr_periods 0"), "cpuacct": ("", "")}
@@ -357,7 +359,7 @@ def test_a_container_that_is_being_started_has_no_counters_yet_and_right_ones_la
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_a_limit_that_the_kernel_ignores_is_none(kept: bool, tmp_path: Path) -> None:
+def test_limit_ignored_by_kernel_is_not_advertised(kept: bool, tmp_path: Path) -> None:
     """Newer kernels have v1's soft limit, take any value for it, and go by none."""
     (tmp_path / "fofoca").mkdir()
     file = tmp_path / "fofoca" / "memory.soft_limit_in_bytes"
@@ -366,4 +368,4 @@ def test_a_limit_that_the_kernel_ignores_is_none(kept: bool, tmp_path: Path) -> 
     else:
         file.symlink_to("/dev/null")
     groups = Cgroups("fofoca", Layout((Hierarchy(tmp_path, frozenset({"memory"}), unified=False),)))
-    assert ("soft" in groups.abilities()) == kept
+    assert ("soft" in groups.supported_settings()) == kept

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from node.base.host.cgroups import DiskRate, MoreLimits
+from node.base.host.cgroups import DiskRate, ExtraLimits
 from node.base.host.devices.cdi import Device
 from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import SpecError
-from node.containers.runtime.limits import FurtherLimits
+from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import (
     ContainerSpec,
     FileMounts,
@@ -23,8 +23,8 @@ from node.containers.runtime.spec import (
     Privileges,
     Session,
     VolumeMount,
-    reduced,
-    unmet,
+    missing_features,
+    without_unsupported,
 )
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
@@ -58,8 +58,8 @@ FULL = ContainerSpec(
     privileges=Privileges(("kill",), Path("/etc/strict.seccomp"), ("/proc/stat",), "a:b:c:s0"),
     user=(7, 8),
     groups=(9,),
-    limits=FurtherLimits(
-        MoreLimits(cores=(0, 2), disks=(DiskRate("8:0", 1), DiskRate("8:16", write_ops=2))),
+    limits=AdditionalLimits(
+        ExtraLimits(cores=(0, 2), disks=(DiskRate("8:0", 1), DiskRate("8:16", write_ops=2))),
         (Device(Path("/dev/fuse"), "c 10:229 rw"),),
         (Rlimit(name="nofile", soft=64, hard=-1),),
     ),
@@ -114,44 +114,44 @@ GRANTED = {
         ("rootfs", Path("relative")),
     ],
 )
-def test_a_wrong_field_is_named(field: str, value: object) -> None:
+def test_invalid_field_is_named_in_error(field: str, value: object) -> None:
     fields: dict[str, Any] = {"name": "a", "argv": ("x",)} | {field: value}
     with pytest.raises(SpecError, match=field):
         ContainerSpec(**fields)
 
 
-def test_reducing_takes_away_what_is_unmet_and_nothing_else() -> None:
-    bare = reduced(FULL, frozenset())
+def test_reducing_removes_only_unsupported_features() -> None:
+    bare = without_unsupported(FULL, frozenset())
     done_later = {"freeze", "enter"}  # asked for while it runs, by no spec
-    assert set(unmet(FULL, frozenset())) == ALL_FEATURES - done_later
-    assert set(unmet(bare, frozenset())) == GRANTED, "what a job asked for by name is refused, never left out"
+    assert set(missing_features(FULL, frozenset())) == ALL_FEATURES - done_later
+    assert set(missing_features(bare, frozenset())) == GRANTED, (
+        "what a job asked for by name is refused, never left out"
+    )
     assert (bare.name, bare.argv, bare.env, bare.labels) == (FULL.name, FULL.argv, FULL.env, FULL.labels)
-    assert reduced(FULL, ALL_FEATURES) == FULL
+    assert without_unsupported(FULL, ALL_FEATURES) == FULL
 
 
-def test_a_spec_on_disk_comes_back_equal(tmp_path: Path) -> None:
+def test_spec_round_trips_through_disk(tmp_path: Path) -> None:
     directory = ContainerDirectory(tmp_path / FULL.name)
     directory.create(FULL)
     assert directory.spec() == FULL
 
 
-def test_what_there_is_no_room_for_is_refused_and_not_cut_off(tmp_path: Path) -> None:
+def test_short_write_raises_instead_of_truncating(tmp_path: Path) -> None:
     """As on a full disk, where the kernel takes the first part and reports success."""
     directory = ContainerDirectory(tmp_path / "a")
     directory.create(ContainerSpec(name="a", argv=("x",)))
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (8192, hard))
     try:
-        for write in (directory.write, directory.write_once):
+        for write in (directory.write, directory.write_in_place):
             with pytest.raises(OSError):
                 write("config", b"x" * 10_000)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_lease_is_renewed_on_a_full_disk_and_none_is_begun_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_allows_renewing_lease_but_not_creating_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -168,7 +168,7 @@ def test_a_lease_is_renewed_on_a_full_disk_and_none_is_begun_there(
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"name": "../x", "argv": ["a"]}', b"\xff"])
-def test_half_a_spec_is_no_spec(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_spec_file_reads_as_none(tmp_path: Path, content: bytes) -> None:
     directory = ContainerDirectory(tmp_path / "a")
     directory.create(ContainerSpec(name="a", argv=("x",)))
     (directory.path / "spec").write_bytes(content)
@@ -176,7 +176,7 @@ def test_half_a_spec_is_no_spec(tmp_path: Path, content: bytes) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "exit_code 0", "exit_code x\nended_unix_ms 5\n", "\0\0\0"])
-def test_a_damaged_exit_record_is_read_as_far_as_it_goes(tmp_path: Path, content: str) -> None:
+def test_corrupt_exit_record_is_read_as_far_as_possible(tmp_path: Path, content: str) -> None:
     directory = ContainerDirectory(tmp_path / "a")
     directory.create(ContainerSpec(name="a", argv=("x",)))
     (directory.path / "exit").write_text(content)

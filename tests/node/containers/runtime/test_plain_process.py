@@ -12,9 +12,7 @@ from node.containers.runtime.process import ProcessRuntime
 from node.containers.runtime.spec import ContainerSpec
 
 
-async def test_its_home_is_that_of_who_runs_it_unless_the_job_says_otherwise(
-    program: tuple[str, ...], tmp_path: Path
-) -> None:
+async def test_home_variable_defaults_to_home_of_running_user(program: tuple[str, ...], tmp_path: Path) -> None:
     runtime = ProcessRuntime(tmp_path, program)
     for name, env, home in (
         ("1.1.1", (), pwd.getpwuid(os.geteuid()).pw_dir),

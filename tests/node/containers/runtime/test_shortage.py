@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from node.containers.allocations.faults import is_nodes_fault
+from node.containers.allocations.faults import is_node_fault
 from node.containers.runtime.protocol import Exit
-from node.containers.runtime.start_failure import KILLED, not_started
+from node.containers.runtime.start_failure import KILLED, start_error_for
 
 
 @pytest.mark.parametrize(
@@ -19,5 +19,5 @@ from node.containers.runtime.start_failure import KILLED, not_started
         (Exit(error="lxc-execute: no such image"), False),
     ],
 )
-def test_a_set_up_that_dies_below_its_own_memory_limit_costs_the_job_no_try(ending: Exit, nodes_fault: bool) -> None:
-    assert is_nodes_fault(not_started("1001.0.1", ending)) is nodes_fault
+def test_setup_killed_below_its_memory_limit_does_not_use_up_a_retry(ending: Exit, nodes_fault: bool) -> None:
+    assert is_node_fault(start_error_for("1001.0.1", ending)) is nodes_fault

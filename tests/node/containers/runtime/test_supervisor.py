@@ -19,12 +19,12 @@ import trio
 from node.containers.runtime import shutdown, supervisor
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import UnavailableError
-from node.containers.runtime.log_times import Note, notes_between, offset_of_last, offset_since, stamped
+from node.containers.runtime.log_times import TimeMark, add_timestamps, offset_of_last, offset_since, time_marks_between
 from node.containers.runtime.logs import await_reader, link_logs, read_log
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
-from node.containers.runtime.supervisor import Spawned, spawn, wait_gone
-from tests.end_to_end.agents import runs
+from node.containers.runtime.supervisor import SpawnedSupervisor, spawn, wait_gone
+from tests.end_to_end.agents import is_running
 
 Start = Callable[..., ContainerDirectory]
 
@@ -32,18 +32,18 @@ Start = Callable[..., ContainerDirectory]
 @pytest.fixture
 def start(program: tuple[str, ...], tmp_path: Path) -> Iterator[Start]:
     """Starts a supervisor of a shell line; all are dead when the test is over."""
-    spawned: list[Spawned] = []
+    spawned: list[SpawnedSupervisor] = []
 
-    def begin(line: str, by: tuple[str, ...] = (), **orders: object) -> ContainerDirectory:
+    def start_supervisor(line: str, by: tuple[str, ...] = (), **orders: object) -> ContainerDirectory:
         directory = ContainerDirectory(tmp_path / f"c{len(spawned)}")
         directory.create(ContainerSpec(name="c", argv=("sh",)))
-        directory.write_orders({"kind": "process", **orders}.items())
+        directory.write_directives({"kind": "process", **orders}.items())
         spawned.append(
             spawn((*by, *program, str(directory.path), "/bin/sh", "-c", line), directory, {"PATH": os.environ["PATH"]})
         )
         return directory
 
-    yield begin
+    yield start_supervisor
     for one in spawned:
         one.close()
         try:
@@ -68,7 +68,7 @@ async def output(directory: ContainerDirectory, size: int = 1) -> bytes:
     return chunk
 
 
-async def test_short_output_is_kept_whole(start: Start) -> None:
+async def test_short_output_is_stored_completely(start: Start) -> None:
     directory = start("for i in 1 2 3; do echo line $i; done; echo oops >&2", log_bytes=16384)
     assert (await exit_of(directory)).exit_code == 0
     assert read_log(directory.path, "stdout", 0, 1000).data == b"line 1\nline 2\nline 3\n"
@@ -76,13 +76,13 @@ async def test_short_output_is_kept_whole(start: Start) -> None:
 
 
 @pytest.mark.parametrize("lines", [100, 5_000, 30_000])
-async def test_of_a_flood_head_and_tail_are_kept_within_the_bound(start: Start, lines: int) -> None:
+async def test_large_output_retains_head_and_tail_within_limit(start: Start, lines: int) -> None:
     bound, total = 16384, lines * 8
     directory = start(f"seq -f %07.0f 1 {lines}", log_bytes=bound)
     await exit_of(directory)
-    kept = sum(path.stat().st_size for path in directory.path.glob("stdout*"))
-    assert kept <= bound
-    assert kept == total or kept >= bound // 2
+    stored_bytes = sum(path.stat().st_size for path in directory.path.glob("stdout*"))
+    assert stored_bytes <= bound
+    assert stored_bytes == total or stored_bytes >= bound // 2
     seen, offset = b"", 0
     while (chunk := read_log(directory.path, "stdout", offset, 1000)).data:
         for start_at in range(chunk.offset + (-chunk.offset % 8), chunk.offset + len(chunk.data) - 7, 8):
@@ -95,7 +95,7 @@ async def test_of_a_flood_head_and_tail_are_kept_within_the_bound(start: Start, 
     assert seen.endswith(b"%07d\n" % lines)
 
 
-async def test_a_reader_gets_every_byte_however_slow_for_the_command_waits(start: Start) -> None:
+async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start) -> None:
     bound, lines = 16384, 30_000
     directory = start(f"sleep 0.1; seq -f %07.0f 1 {lines}; echo end >&2", log_bytes=bound)
     await_reader(directory.path, "stdout", 0, 60)
@@ -113,7 +113,7 @@ async def test_a_reader_gets_every_byte_however_slow_for_the_command_waits(start
     assert (ending.exit_code, ending.written) == (0, (len(seen), 4))
 
 
-async def test_a_reader_that_kept_up_gets_what_a_command_leaves_in_its_pipe(start: Start, tmp_path: Path) -> None:
+async def test_current_reader_gets_output_left_in_pipe_at_exit(start: Start, tmp_path: Path) -> None:
     """Four segments are taken between two looks: the reader has them all, and not yet what follows."""
     bound, lines = 16384, 8_000
     os.mkfifo(go := tmp_path / "go")
@@ -136,26 +136,24 @@ async def test_a_reader_that_kept_up_gets_what_a_command_leaves_in_its_pipe(star
     assert len(seen) == lines * 8 - 2 * bound
 
 
-def test_a_tail_that_slides_on_under_its_reader_is_found_where_it_went(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reader_finds_tail_segment_after_concurrent_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, content in (("stdout", b"heads..."), ("stdout.8", b"aaaa"), ("stdout.12", b"bbbb")):
         (tmp_path / name).write_bytes(content)
     listed = os.scandir
 
-    def slid(path: Path) -> Iterator[os.DirEntry[str]]:
+    def scandir_then_rotate(path: Path) -> Iterator[os.DirEntry[str]]:
         entries = list(listed(path))
         if (tmp_path / "stdout.8").exists():
             (tmp_path / "stdout.8").rename(tmp_path / "stdout.16")
             (tmp_path / "stdout.12").rename(tmp_path / "stdout.20")
         return iter(entries)
 
-    monkeypatch.setattr("os.scandir", slid)
+    monkeypatch.setattr("os.scandir", scandir_then_rotate)
     chunk = read_log(tmp_path, "stdout", 18, 100)
     assert (chunk.offset, chunk.data, chunk.size) == (18, b"aa", 24)
 
 
-async def test_a_command_waits_for_its_reader_only_so_long(start: Start) -> None:
+async def test_command_waits_for_reader_only_until_timeout(start: Start) -> None:
     directory = start("sleep 0.1; seq -f %07.0f 1 30000; echo end >&2", log_bytes=16384)
     await_reader(directory.path, "stdout", 0, 1.0)
     await trio.sleep(0.6)
@@ -164,7 +162,7 @@ async def test_a_command_waits_for_its_reader_only_so_long(start: Start) -> None
     assert (await exit_of(directory)).written == (240_000, 4)
 
 
-async def test_what_a_command_leaves_behind_is_killed(start: Start) -> None:
+async def test_leftover_processes_are_killed_when_command_exits(start: Start) -> None:
     nap = f"sleep {10_000_000 + os.getpid()}"
     directory = start(f"{nap} & setsid {nap} & (setsid {nap} &) ; sleep 0.1; exit 3")
     ending = await exit_of(directory)
@@ -172,18 +170,18 @@ async def test_what_a_command_leaves_behind_is_killed(start: Start) -> None:
     assert not [process for process in psutil.process_iter(["cmdline"]) if nap.split() == process.info["cmdline"]]
 
 
-async def test_a_killed_supervisor_takes_its_command_along(start: Start) -> None:
+async def test_killing_supervisor_kills_its_command(start: Start) -> None:
     directory = start("echo $$; exec sleep 654")
     pid = int(await output(directory))
     supervisor.send_signal(directory, signal.SIGKILL)
     with trio.fail_after(10):
         await wait_gone(directory)
-        while runs(pid):
+        while is_running(pid):
             await trio.sleep(0.005)
     assert directory.exit() is None
 
 
-async def test_the_command_gets_no_descriptor_and_no_variable_of_ours(start: Start, tmp_path: Path) -> None:
+async def test_command_inherits_no_descriptors_or_variables_from_agent(start: Start, tmp_path: Path) -> None:
     secret = os.open(tmp_path, os.O_RDONLY)
     os.set_inheritable(secret, True)
     try:
@@ -196,7 +194,7 @@ async def test_the_command_gets_no_descriptor_and_no_variable_of_ours(start: Sta
     assert set(words[1:]) <= {b"PATH", b"PWD", b"SHLVL", b"_", b"OLDPWD"}
 
 
-async def test_the_lock_lasts_exactly_as_long_as_the_supervisor(start: Start) -> None:
+async def test_lock_is_held_exactly_while_supervisor_runs(start: Start) -> None:
     directory = start("sleep 0.3")
     assert directory.is_locked()
     assert directory.is_locked(), "asking does not take it"
@@ -206,18 +204,18 @@ async def test_the_lock_lasts_exactly_as_long_as_the_supervisor(start: Start) ->
     assert not directory.is_locked()
 
 
-async def test_a_command_that_fills_no_pipe_and_one_that_closes_them_both_end(start: Start) -> None:
+async def test_silent_command_and_command_that_closes_pipes_both_exit(start: Start) -> None:
     quiet, closing = start("exec >&- 2>&-; exit 5"), start("exit 6")
     assert (await exit_of(quiet)).exit_code == 5
     assert (await exit_of(closing)).exit_code == 6
 
 
-async def test_signals_are_told_as_shells_do(start: Start) -> None:
+async def test_death_by_signal_is_reported_like_a_shell(start: Start) -> None:
     ending = await exit_of(start("kill -SEGV $$"))
     assert (ending.exit_code, ending.signal) == (139, 11)
 
 
-async def test_a_stop_before_the_first_instruction_is_not_lost(start: Start) -> None:
+async def test_stop_requested_before_command_starts_is_not_lost(start: Start) -> None:
     directory = start("trap '' TERM; sleep 60")
     directory.write("stop", b"0")
     with trio.fail_after(10):
@@ -226,34 +224,34 @@ async def test_a_stop_before_the_first_instruction_is_not_lost(start: Start) -> 
         assert (await exit_of(directory)).exit_code in (None, 137)
 
 
-async def test_peak_and_cpu_time_are_measured(start: Start) -> None:
+async def test_peak_memory_and_cpu_time_are_measured(start: Start) -> None:
     ending = await exit_of(start("head -c 3000000 /dev/urandom | wc -c"))
     assert ending.cpu_ns > 1_000_000
     assert ending.memory_peak_bytes > 100_000
 
 
-async def test_an_expired_lease_that_was_there_from_the_start_ends_it_at_once(start: Start) -> None:
+async def test_already_expired_lease_stops_command_immediately(start: Start) -> None:
     directory = start("sleep 0.2; exec sleep 60")
     directory.write("lease", b"1")
     supervisor.send_signal(directory, signal.SIGHUP)
     assert (await exit_of(directory)).lease_expired
 
 
-async def test_a_missing_working_directory_is_told(start: Start) -> None:
+async def test_missing_working_directory_is_reported(start: Start) -> None:
     ending = await exit_of(start("true", workdir="/no/such/place"))
     assert ending.exit_code is None
     assert ending.error is not None
     assert "No such file" in ending.error
 
 
-async def test_a_supervisor_survives_its_starters_process_group(start: Start) -> None:
+async def test_supervisor_runs_in_its_own_session_and_process_group(start: Start) -> None:
     directory = start("sleep 60")
     pid = directory_pid(directory)
     assert os.getsid(pid) != os.getsid(0)
     assert os.getpgid(pid) == pid
 
 
-async def test_control_c_for_the_agent_ends_no_container_that_just_begins(start: Start) -> None:
+async def test_ctrl_c_for_agent_does_not_stop_starting_container(start: Start) -> None:
     typed = "import os, sys; os.kill(os.getpid(), 2); os.execv(sys.argv[1], sys.argv[1:])"
     assert (await exit_of(start("sleep 0.1; exit 3", by=(sys.executable, "-c", typed)))).exit_code == 3
 
@@ -277,7 +275,7 @@ def source_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("source_alone")
 @pytest.mark.parametrize("compiler", ["gcc", "tcc", "clang"])
-def test_any_compiler_will_do(compiler: str, tmp_path: Path) -> None:
+def test_supervisor_builds_with_any_compiler(compiler: str, tmp_path: Path) -> None:
     if shutil.which(compiler) is None:
         pytest.skip(f"no {compiler}")
     (binary,) = supervisor.build(tmp_path, [compiler])
@@ -286,7 +284,7 @@ def test_any_compiler_will_do(compiler: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("source_alone")
-def test_a_program_that_came_along_is_copied_from_where_others_may_not_look(tmp_path: Path) -> None:
+def test_prebuilt_binary_is_copied_out_of_private_directory(tmp_path: Path) -> None:
     supervisor.build(tmp_path / "source")
     assert tmp_path.stat().st_mode & 0o077 == 0
     (binary,) = supervisor.build(tmp_path / "cache", [])
@@ -294,15 +292,15 @@ def test_a_program_that_came_along_is_copied_from_where_others_may_not_look(tmp_
 
 
 @pytest.mark.usefixtures("source_alone")
-def test_without_a_compiler_it_is_said_what_to_install(tmp_path: Path) -> None:
+def test_missing_compiler_error_names_package_to_install(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError, match="install gcc"):
         supervisor.build(tmp_path, ["no-such-compiler"])
 
 
-async def test_a_supervisor_costs_less_than_a_megabyte(program: tuple[str, ...], tmp_path: Path) -> None:
+async def test_supervisor_uses_less_than_a_megabyte(program: tuple[str, ...], tmp_path: Path) -> None:
     directory = ContainerDirectory(tmp_path / "c")
     directory.create(ContainerSpec(name="c", argv=("sh",)))
-    directory.write_orders([("kind", "process")])
+    directory.write_directives([("kind", "process")])
     spawned = spawn((*program, str(directory.path), "/bin/sleep", "60"), directory, {})
     try:
         assert await spawned.started()
@@ -317,14 +315,14 @@ async def test_a_supervisor_costs_less_than_a_megabyte(program: tuple[str, ...],
 @pytest.mark.parametrize(
     "line", ["trap 'echo saved; exit 0' TERM; echo on; while :; do sleep 0.05; done", "echo on; sleep 60"]
 )
-async def test_a_shutdown_of_the_host_ends_it_in_order_and_is_no_exit_of_its_own(start: Start, line: str) -> None:
+async def test_host_shutdown_stops_command_gracefully_and_records_no_exit_code(start: Start, line: str) -> None:
     directories = [start(line), start(line)]
     for each in directories:
         await output(each)
-    running = shutdown.running(directories[0].path.parent)
+    running = shutdown.running_containers(directories[0].path.parent)
     assert [each.name for each in running] == ["c0", "c1"]
-    await shutdown.end(running)
-    assert shutdown.running(directories[0].path.parent) == []
+    await shutdown.stop_all(running)
+    assert shutdown.running_containers(directories[0].path.parent) == []
     for each in directories:
         ending = await exit_of(each)
         assert (ending.exit_code, ending.signal, ending.error) == (None, None, "its host was shut down")
@@ -332,7 +330,7 @@ async def test_a_shutdown_of_the_host_ends_it_in_order_and_is_no_exit_of_its_own
         assert (b"saved" in await output(each)) == ("saved" in line)
 
 
-async def test_what_was_being_stopped_keeps_its_own_end(start: Start) -> None:
+async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: Start) -> None:
     directory = start("trap 'sleep 0.3; exit 4' TERM; echo on; while :; do sleep 0.05; done")
     await output(directory)
     directory.write("stop", b"5000")
@@ -342,7 +340,7 @@ async def test_what_was_being_stopped_keeps_its_own_end(start: Start) -> None:
     assert (await exit_of(directory)).exit_code == 4
 
 
-def test_no_other_process_gets_a_signal_for_a_supervisor_of_another_process_namespace(tmp_path: Path) -> None:
+def test_supervisor_in_another_pid_namespace_is_not_signalled_by_pid(tmp_path: Path) -> None:
     """There its number is somebody else's: as from the host's shell, for an agent in a namespace of its own."""
     directory = ContainerDirectory(tmp_path / "c")
     directory.create(ContainerSpec(name="c", argv=("sh",)))
@@ -351,7 +349,7 @@ def test_no_other_process_gets_a_signal_for_a_supervisor_of_another_process_name
         try:
             boot = Path("/proc/sys/kernel/random/boot_id").read_text()
             directory.write("supervisor", f"pid {bystander.pid}\nboot {boot}".encode())
-            assert shutdown.out_of_sight([directory]) == ["c"]
+            assert shutdown.invisible_containers([directory]) == ["c"]
             assert not supervisor.send_signal(directory, signal.SIGTERM)
             assert bystander.poll() is None
         finally:
@@ -359,12 +357,12 @@ def test_no_other_process_gets_a_signal_for_a_supervisor_of_another_process_name
             os.close(lock)
 
 
-async def test_it_is_known_when_lines_were_written(start: Start) -> None:
+async def test_output_lines_are_timestamped(start: Start) -> None:
     directory = start("echo first; sleep 1.2; echo second; sleep 1.2; printf 'third\n'; printf rest", log_bytes=16384)
     started_ms = time.time() * 1000
     await exit_of(directory)
     data = read_log(directory.path, "stdout", 0, 1000).data
-    lines, used = stamped(data, 0, notes_between(directory.path, "stdout", 0, len(data)), 1000, last=True)
+    lines, used = add_timestamps(data, 0, time_marks_between(directory.path, "stdout", 0, len(data)), 1000, last=True)
     assert used == len(data)
     entries = [line.split(b" ", 1) for line in lines.splitlines()]
     assert [text for _, text in entries] == [b"first", b"second", b"third", b"rest"]
@@ -374,7 +372,7 @@ async def test_it_is_known_when_lines_were_written(start: Start) -> None:
     assert offset_since(directory.path, "stdout", round(started_ms + 9000)) == len(data)
 
 
-async def test_notes_on_times_slide_with_what_they_are_on_and_take_an_eighth(start: Start) -> None:
+async def test_timestamp_files_rotate_with_output_and_use_an_eighth_of_limit(start: Start) -> None:
     directory = start("sleep 1.1; for i in $(seq 3000); do echo $i 123456789; done", log_bytes=16384)
     await exit_of(directory)
     names = {path.name for path in directory.path.glob("stdout*")}
@@ -384,7 +382,7 @@ async def test_notes_on_times_slide_with_what_they_are_on_and_take_an_eighth(sta
     assert (directory.path.parent / "times.stdout").exists()
 
 
-def test_the_last_lines_are_found_from_the_end(tmp_path: Path) -> None:
+def test_offset_of_last_lines_is_found_from_end(tmp_path: Path) -> None:
     lines = [b"%d\n" % number for number in range(40_000)]
     (tmp_path / "stdout").write_bytes(b"".join(lines[:30_000]))
     head = len(b"".join(lines[:30_000]))
@@ -395,7 +393,7 @@ def test_the_last_lines_are_found_from_the_end(tmp_path: Path) -> None:
         assert offset_of_last(tmp_path, "stdout", count) == end - len(wanted), count
 
 
-def test_a_line_waits_for_its_end_unless_it_is_the_last() -> None:
-    notes = [Note(0, 1000), Note(4, 61_000)]
-    assert stamped(b"one\ntwo", 0, notes, 1000, last=False) == (b"1970-01-01T00:00:01.000Z one\n", 4)
-    assert stamped(b"two", 4, notes, 1000, last=True) == (b"1970-01-01T00:01:01.000Z two\n", 3)
+def test_incomplete_line_is_withheld_unless_it_is_last() -> None:
+    notes = [TimeMark(0, 1000), TimeMark(4, 61_000)]
+    assert add_timestamps(b"one\ntwo", 0, notes, 1000, last=False) == (b"1970-01-01T00:00:01.000Z one\n", 4)
+    assert add_timestamps(b"two", 4, notes, 1000, last=True) == (b"1970-01-01T00:01:01.000Z two\n", 3)

@@ -10,20 +10,20 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from node.containers.runtime.lxc import warm_containers
-from node.containers.runtime.lxc.warm_containers import KeptContainers
+from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.spec import ContainerSpec, HostFolders, Session
 
 SET_UP_S = 0.3
-TASKS, AT_ONCE = 100, 8
+TASKS, CONCURRENCY = 100, 8
 
 
 @dataclass
-class Maker:
+class FakeContainerFactory:
     """Containers that take so long to be ready, one more for each that is being made at the same time."""
 
     made: list[str] = field(default_factory=list)
     making: int = 0
-    made_at_once: int = 0
+    peak_concurrent: int = 0
     removed: list[str] = field(default_factory=list)
 
     async def reserve(self, spec: ContainerSpec) -> None:
@@ -31,7 +31,7 @@ class Maker:
 
     async def prepare(self, spec: ContainerSpec) -> None:
         self.making += 1
-        self.made_at_once = max(self.made_at_once, self.making)
+        self.peak_concurrent = max(self.peak_concurrent, self.making)
         await trio.sleep(SET_UP_S * self.making)
         self.making -= 1
 
@@ -47,7 +47,7 @@ class Maker:
     def first_process(self, name: str) -> int | None:
         return 1
 
-    def runs(self, name: str) -> bool:
+    def is_reusable(self, name: str) -> bool:
         return True
 
     def is_littered(self, name: str) -> bool:
@@ -55,14 +55,14 @@ class Maker:
 
 
 @pytest.fixture
-def maker(monkeypatch: pytest.MonkeyPatch) -> Maker:
-    async def run_here(work: Callable[..., object], *arguments: object) -> object:
+def maker(monkeypatch: pytest.MonkeyPatch) -> FakeContainerFactory:
+    async def run_inline(work: Callable[..., object], *arguments: object) -> object:
         await trio.lowlevel.checkpoint()
         return work(*arguments)
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_here)  # virtual time does not wait for threads
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)  # virtual time does not wait for threads
     monkeypatch.setattr(warm_containers, "only_child", lambda pid: 2)
-    return Maker()
+    return FakeContainerFactory()
 
 
 def task(index: int) -> ContainerSpec:
@@ -71,15 +71,15 @@ def task(index: int) -> ContainerSpec:
 
 def element(index: int) -> ContainerSpec:
     """Of a batch script's array: with its own file for output, and nobody knows how long such ones run."""
-    session, folders = Session(1000, 1000, stdout=f"/home/ana/{index}"), HostFolders(system=True)
-    return replace(task(index), tmpfs_bytes=0, session=session, host_folders=folders, host_network=True)
+    session, directories = Session(1000, 1000, stdout=f"/home/ana/{index}"), HostFolders(system=True)
+    return replace(task(index), tmpfs_bytes=0, session=session, host_folders=directories, host_network=True)
 
 
 async def run_tasks(
-    maker: Maker, task_s: float, tasks: int = TASKS, task: Callable[[int], ContainerSpec] = task
+    maker: FakeContainerFactory, task_s: float, tasks: int = TASKS, task: Callable[[int], ContainerSpec] = task
 ) -> float:
     """Run an array's tasks, so many at once; return how long all took."""
-    containers, slots, began_s = KeptContainers(maker), trio.CapacityLimiter(AT_ONCE), trio.current_time()
+    containers, slots, start_s = WarmContainers(maker), trio.CapacityLimiter(CONCURRENCY), trio.current_time()
 
     async def run(index: int) -> None:
         async with slots:
@@ -90,37 +90,43 @@ async def run_tasks(
     async with trio.open_nursery() as nursery:
         for index in range(tasks):
             nursery.start_soon(run, index)
-    return trio.current_time() - began_s
+    return trio.current_time() - start_s
 
 
-async def test_very_short_tasks_share_at_most_two_kept_containers(maker: Maker, autojump_clock: MockClock) -> None:
+async def test_very_short_tasks_share_at_most_two_warm_containers(
+    maker: FakeContainerFactory, autojump_clock: MockClock
+) -> None:
     await run_tasks(maker, 0.01)
     assert len(maker.made) <= 2
 
 
-async def test_elements_wait_for_each_other_only_once_one_has_ended(maker: Maker, autojump_clock: MockClock) -> None:
-    await run_tasks(maker, 60.0, tasks=2 * AT_ONCE, task=element)
-    assert (maker.made_at_once, len(maker.made)) == (AT_ONCE, AT_ONCE)
+async def test_array_elements_wait_for_reuse_only_after_one_has_finished(
+    maker: FakeContainerFactory, autojump_clock: MockClock
+) -> None:
+    await run_tasks(maker, 60.0, tasks=2 * CONCURRENCY, task=element)
+    assert (maker.peak_concurrent, len(maker.made)) == (CONCURRENCY, CONCURRENCY)
 
 
-async def test_long_tasks_soon_have_a_kept_container_each(maker: Maker, autojump_clock: MockClock) -> None:
+async def test_long_tasks_soon_get_one_warm_container_each(
+    maker: FakeContainerFactory, autojump_clock: MockClock
+) -> None:
     took_s = await run_tasks(maker, 60.0)
-    assert len(maker.made) == AT_ONCE
-    assert took_s < 60.0 * -(-TASKS // AT_ONCE) + 10 * SET_UP_S
+    assert len(maker.made) == CONCURRENCY
+    assert took_s < 60.0 * -(-TASKS // CONCURRENCY) + 10 * SET_UP_S
 
 
-async def test_many_short_tasks_get_as_many_kept_containers_as_run_at_once(
-    maker: Maker, autojump_clock: MockClock
+async def test_many_short_tasks_get_one_warm_container_per_slot(
+    maker: FakeContainerFactory, autojump_clock: MockClock
 ) -> None:
     took_s = await run_tasks(maker, 0.03, tasks=2000)
-    assert len(maker.made) == AT_ONCE
-    assert took_s < 3 * 2000 * 0.03 / AT_ONCE
+    assert len(maker.made) == CONCURRENCY
+    assert took_s < 3 * 2000 * 0.03 / CONCURRENCY
 
 
-async def test_a_cancelled_task_leaves_its_turn_at_a_kept_container_to_the_next(
-    maker: Maker, autojump_clock: MockClock
+async def test_cancelled_waiter_passes_warm_container_to_next_waiter(
+    maker: FakeContainerFactory, autojump_clock: MockClock
 ) -> None:
-    containers, entered = KeptContainers(maker), []
+    containers, entered = WarmContainers(maker), []
 
     async def enter(index: int, patience: trio.CancelScope) -> None:
         with patience:
@@ -139,10 +145,10 @@ async def test_a_cancelled_task_leaves_its_turn_at_a_kept_container_to_the_next(
     assert len(maker.made) == 1
 
 
-async def test_no_task_begins_in_a_kept_container_that_is_being_removed(
-    maker: Maker, autojump_clock: MockClock
+async def test_no_task_starts_in_warm_container_that_is_being_removed(
+    maker: FakeContainerFactory, autojump_clock: MockClock
 ) -> None:
-    containers = KeptContainers(maker)
+    containers = WarmContainers(maker)
     async with trio.open_nursery() as nursery:
         for index in range(2):
             nursery.start_soon(containers.enter, task(index))
@@ -156,10 +162,10 @@ async def test_no_task_begins_in_a_kept_container_that_is_being_removed(
     assert containers.container_of(task(2).name) not in maker.removed
 
 
-async def test_tasks_that_can_not_share_a_container_do_not_wait_for_one(
-    maker: Maker, autojump_clock: MockClock
+async def test_tasks_that_cannot_share_container_do_not_wait_for_one(
+    maker: FakeContainerFactory, autojump_clock: MockClock
 ) -> None:
-    containers = KeptContainers(maker)
+    containers = WarmContainers(maker)
     alone = [ContainerSpec(name=f"1.{index}.1", argv=("true",), reuse="1", host_network=True) for index in range(3)]
     entered: list[bool] = []
 

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from cluster import KeyRing
 from node.base.errors import Busy, InvalidValue, VolumeUnavailable
 from node.base.security.job_secrets import JobSecrets
-from node.containers.allocations.faults import is_nodes_fault
+from node.containers.allocations.faults import is_node_fault
 from node.containers.images.exchange import ImageExchange
-from node.containers.volumes.quotas import Rooms
-from node.containers.volumes.registry import OWNERS_MAX, OwnVolume, VolumeBook
-from node.containers.volumes.user_volumes import OwnVolumes
+from node.containers.volumes.quotas import VolumeQuotas
+from node.containers.volumes.registry import VOLUMES_PER_OWNER_MAX, UserVolume, VolumeRegistry
+from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.home_service import HomeService
 from scheduler.model.errors import InvalidSpec, OwnerOverloaded
 from scheduler.model.events import DeployService, ResourcesMeasured, SetSetting
@@ -28,14 +28,16 @@ from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import Schedule
 from scheduler.model.settings import User
-from scheduler.model.spec.files import OWN, Config, Files, Secret, Volume
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config, Files, Secret, Volume
 from tests.node.shell import NODE, SPEC, CountingLedger, Wire, running
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 def using(*names: str) -> JobSpec:
-    return replace(SPEC, files=Files(volumes=tuple(Volume(name=OWN, target=f"/{n}", folder=n) for n in names)))
+    return replace(
+        SPEC, files=Files(volumes=tuple(Volume(name=PERSONAL_VOLUMES_ROOT, target=f"/{n}", folder=n) for n in names))
+    )
 
 
 class Host:
@@ -46,14 +48,14 @@ class Host:
         self.directory = root / "volumes"
         self.directory.mkdir()
         self.events: list[Notice] = []
-        self.book = VolumeBook(root / "book")
-        self.volumes = OwnVolumes(
-            self.book, Rooms(root / "rooms"), self.directory, 1 << 30, wire.join(name),
+        self.book = VolumeRegistry(root / "book")
+        self.volumes = UserVolumes(
+            self.book, VolumeQuotas(root / "rooms"), self.directory, 1 << 30, wire.join(name),
             lambda: [each for each in wire.nodes if each != name], self.events.extend,
         )  # fmt: skip
 
     async def start_task(self, name: str) -> None:
-        await self.volumes.use("ana", using(name))
+        await self.volumes.prepare("ana", using(name))
         (self.directory / "ana" / name).mkdir(parents=True, exist_ok=True)
         await self.volumes.mark_created("ana", using(name))
 
@@ -70,7 +72,7 @@ async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_pa
     for _ in range(2):
         with pytest.raises(VolumeUnavailable, match="rows is missing on n1") as refusal:
             await reinstalled.start_task("rows")
-    assert is_nodes_fault(refusal.value)
+    assert is_node_fault(refusal.value)
     assert [(each.kind, each.owner) for each in reinstalled.events] == [(NoticeKind.VOLUME_MISSING, "ana")]
     await other.volumes.forget("ana", "rows")
     await reinstalled.start_task("rows")
@@ -78,7 +80,7 @@ async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_pa
 
 async def test_volume_of_a_released_version_is_protected_and_returns_with_its_disk(tmp_path: Path) -> None:
     host = Host(Wire(), "n1", tmp_path)
-    host.book.merge([OwnVolume("ana", "rows", "n1", 1), OwnVolume("ana", "unused", "n1", 1)])
+    host.book.merge([UserVolume("ana", "rows", "n1", 1), UserVolume("ana", "unused", "n1", 1)])
     (host.directory / "ana/rows").mkdir(parents=True)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(host.volumes.run)
@@ -94,9 +96,13 @@ async def test_volume_of_a_released_version_is_protected_and_returns_with_its_di
 
 
 @asynccontextmanager
-async def home_with_volumes(root: Path) -> AsyncIterator[tuple[HomeService, VolumeBook]]:
+async def home_with_volumes(root: Path) -> AsyncIterator[tuple[HomeService, VolumeRegistry]]:
     async with running(CountingLedger()) as node:
-        labels = ("services", "instances"), ("volumes", OWN), ("volumes-writable", OWN)
+        labels = (
+            ("services", "instances"),
+            ("volumes", PERSONAL_VOLUMES_ROOT),
+            ("volumes-writable", PERSONAL_VOLUMES_ROOT),
+        )
         node.effects.post(ResourcesMeasured(NODE, NODE, Resources(), labels))
         host, secrets = Host(Wire(), "n1", root), JobSecrets(KeyRing(bytes(32)))
         host.volumes.follow(node.effects.machine, node.effects.post)
@@ -124,7 +130,7 @@ async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
             await home.set_schedule(schedule("1s"), new=False, test=False, by="ana")
         with pytest.raises(InvalidSpec):
             await home.submit_all("ana", [using("listed"), replace(SPEC, time_limit_s=-1.0)])
-        nameless = replace(SPEC, files=Files(volumes=(Volume(name=OWN, target="/data"),)))
+        nameless = replace(SPEC, files=Files(volumes=(Volume(name=PERSONAL_VOLUMES_ROOT, target="/data"),)))
         with pytest.raises(InvalidValue, match=r"\[1\]"):
             await home.submit_all("ana", [using("listed"), nameless])
         assert book.entries() == []
@@ -137,8 +143,8 @@ async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
 
 async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -> None:
     async with home_with_volumes(tmp_path) as (home, book):
-        book.merge(OwnVolume("ana", f"v{number}", "n1", 1) for number in range(OWNERS_MAX - 1))
-        await home.ask(SetSetting("user/bo", User(jobs_max=1), 0.0))
+        book.merge(UserVolume("ana", f"v{number}", "n1", 1) for number in range(VOLUMES_PER_OWNER_MAX - 1))
+        await home.request(SetSetting("user/bo", User(jobs_max=1), 0.0))
         await home.submit("bo", SPEC)
         for request in (home.forecast, home.submit):
             with pytest.raises(Busy, match="the limit is 200"):
@@ -147,7 +153,7 @@ async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -
                 await request("bo", using("one"))
         with pytest.raises(Busy, match="the limit is 200"):
             await home.submit_all("ana", [using("one"), using("two")])
-        assert len(book.entries()) == OWNERS_MAX - 1
+        assert len(book.entries()) == VOLUMES_PER_OWNER_MAX - 1
 
 
 async def test_forecast_accepts_secrets_and_configs(tmp_path: Path) -> None:

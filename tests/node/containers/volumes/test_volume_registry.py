@@ -9,53 +9,59 @@ import msgspec
 import pytest
 
 from node.base.errors import Busy
-from node.containers.volumes.quotas import RoomEntry, Rooms, VolumeRoom, why_full
-from node.containers.volumes.registry import OWNERS_MAX, TOMBSTONES_MAX, VOLUMES_MAX, OwnVolume, VolumeBook
+from node.containers.volumes.quotas import QuotaEntry, VolumeQuota, VolumeQuotas, quota_refusal
+from node.containers.volumes.registry import (
+    TOMBSTONES_MAX,
+    VOLUMES_MAX,
+    VOLUMES_PER_OWNER_MAX,
+    UserVolume,
+    VolumeRegistry,
+)
 from scheduler.model.job import Constraint
 from scheduler.model.settings import Account, User
 
-FIRST, SECOND = OwnVolume("ana", "data", "n1", 5), OwnVolume("ana", "data", "n2", 5)
-GONE = OwnVolume("ana", "old", "", 9)
-OLDER = OwnVolume("ana", "old", "n3", 8)
+FIRST, SECOND = UserVolume("ana", "data", "n1", 5), UserVolume("ana", "data", "n2", 5)
+REMOVED = UserVolume("ana", "old", "", 9)
+OLDER = UserVolume("ana", "old", "n3", 8)
 
 
-def test_all_nodes_come_to_the_same_whatever_they_hear_first(tmp_path: Path) -> None:
-    for heard in permutations((FIRST, SECOND, GONE, OLDER)):
-        book = VolumeBook(tmp_path / "none")
-        for entry in heard:
-            book.merge([entry])
-        assert (book.node_of("ana", "data"), book.node_of("ana", "old")) == ("n2", "")
-        assert [each.name for each in book.of("ana")] == ["data"]
+def test_registry_converges_in_any_merge_order(tmp_path: Path) -> None:
+    for entries in permutations((FIRST, SECOND, REMOVED, OLDER)):
+        registry = VolumeRegistry(tmp_path / "none")
+        for entry in entries:
+            registry.merge([entry])
+        assert (registry.node_of("ana", "data"), registry.node_of("ana", "old")) == ("n2", "")
+        assert [each.name for each in registry.of("ana")] == ["data"]
 
 
-async def test_it_is_known_after_a_restart_also_that_one_was_removed(tmp_path: Path) -> None:
-    book = VolumeBook(tmp_path / "book")
-    book.merge([FIRST, GONE])
-    await book.keep()
-    again = VolumeBook(tmp_path / "book")
+async def test_entries_and_tombstones_survive_restart(tmp_path: Path) -> None:
+    registry = VolumeRegistry(tmp_path / "book")
+    registry.merge([FIRST, REMOVED])
+    await registry.persist()
+    again = VolumeRegistry(tmp_path / "book")
     assert not again.merge([OLDER])
     assert again.node_of("ana", "data") == "n1"
 
 
-def test_one_user_has_no_more_than_his_share_and_old_ones_can_still_be_removed(tmp_path: Path) -> None:
-    book = VolumeBook(tmp_path / "none")
-    book.merge(OwnVolume("ana", f"v{number}", "n1", 1) for number in range(OWNERS_MAX))
+def test_per_user_volume_limit_still_allows_removal(tmp_path: Path) -> None:
+    registry = VolumeRegistry(tmp_path / "none")
+    registry.merge(UserVolume("ana", f"v{number}", "n1", 1) for number in range(VOLUMES_PER_OWNER_MAX))
     with pytest.raises(Busy, match="ana has 200 volumes"):
-        book.next("ana", "more", "n1", 0.0)
-    assert book.next("bo", "more", "n1", 0.0).node == "n1"
-    assert book.next("ana", "v1", "", 0.0).version == 2
+        registry.next_entry("ana", "more", "n1", 0.0)
+    assert registry.next_entry("bo", "more", "n1", 0.0).node == "n1"
+    assert registry.next_entry("ana", "v1", "", 0.0).version == 2
 
 
 def test_deleted_volumes_do_not_count_and_only_the_newest_are_remembered(tmp_path: Path) -> None:
-    book = VolumeBook(tmp_path / "none")
-    book.merge([FIRST, *(OwnVolume("eve", f"v{number}", "", number) for number in range(VOLUMES_MAX))])
-    assert book.next("bo", "new", "n1", 0.0).node == "n1"
-    assert len(book.entries()) == TOMBSTONES_MAX + 1
-    assert book.is_superseded("eve", f"v{VOLUMES_MAX - 1}", "n1")
-    book.merge(OwnVolume(f"user{number}", "data", "n1", 1) for number in range(VOLUMES_MAX - 2))
-    book.check_limits("bo", 1)
+    registry = VolumeRegistry(tmp_path / "none")
+    registry.merge([FIRST, *(UserVolume("eve", f"v{number}", "", number) for number in range(VOLUMES_MAX))])
+    assert registry.next_entry("bo", "new", "n1", 0.0).node == "n1"
+    assert len(registry.entries()) == TOMBSTONES_MAX + 1
+    assert registry.is_superseded("eve", f"v{VOLUMES_MAX - 1}", "n1")
+    registry.merge(UserVolume(f"user{number}", "data", "n1", 1) for number in range(VOLUMES_MAX - 2))
+    registry.check_limits("bo", 1)
     with pytest.raises(Busy, match="the limit is 50,000"):
-        book.check_limits("bo", 2)
+        registry.check_limits("bo", 2)
 
 
 def test_created_flag_survives_released_nodes_and_never_undoes_a_deletion(tmp_path: Path) -> None:
@@ -68,35 +74,37 @@ def test_created_flag_survives_released_nodes_and_never_undoes_a_deletion(tmp_pa
 
     created = msgspec.structs.replace(FIRST, created=True)
     relayed = msgspec.msgpack.encode(msgspec.msgpack.decode(msgspec.msgpack.encode([created]), type=list[Released]))
-    book = VolumeBook(tmp_path / "none")
-    book.merge([FIRST, created, *book.decode(relayed)])
-    assert book.get("ana", "data") == created
-    book.merge([OwnVolume("ana", "data", "", FIRST.version + 1), created])
-    assert book.get("ana", "data") is None
+    registry = VolumeRegistry(tmp_path / "none")
+    registry.merge([FIRST, created, *registry.decode(relayed)])
+    assert registry.get("ana", "data") == created
+    registry.merge([UserVolume("ana", "data", "", FIRST.version + 1), created])
+    assert registry.get("ana", "data") is None
 
 
-def test_files_that_are_not_the_volume_of_their_name_get_one_that_is_free(tmp_path: Path) -> None:
-    book = VolumeBook(tmp_path / "none")
-    book.merge([FIRST, SECOND, GONE, OwnVolume("ana", "data-on-n1", "n3", 1)])
-    asked = (("data", "n1"), ("data", "n2"), ("old", "n3"), ("unheard-of", "n1"))
-    assert [book.is_superseded("ana", name, node) for name, node in asked] == [True, False, True, False]
-    aside = book.aside("ana", "data", "n1", ["data", "data-on-n1-2"], 0.0)
-    assert (aside.name, aside.node, aside.was) == ("data-on-n1-3", "n1", "data")
-    book.merge([aside])
-    assert book.aside("ana", "data", "n1", ["data", "data-on-n1-2"], 0.0).name == aside.name, "after a crash"
+def test_superseded_volume_is_renamed_to_unused_name(tmp_path: Path) -> None:
+    registry = VolumeRegistry(tmp_path / "none")
+    registry.merge([FIRST, SECOND, REMOVED, UserVolume("ana", "data-on-n1", "n3", 1)])
+    queries = (("data", "n1"), ("data", "n2"), ("old", "n3"), ("unheard-of", "n1"))
+    assert [registry.is_superseded("ana", name, node) for name, node in queries] == [True, False, True, False]
+    aside = registry.renamed_entry("ana", "data", "n1", ["data", "data-on-n1-2"], 0.0)
+    assert (aside.name, aside.node, aside.former_name) == ("data-on-n1-3", "n1", "data")
+    registry.merge([aside])
+    assert registry.renamed_entry("ana", "data", "n1", ["data", "data-on-n1-2"], 0.0).name == aside.name, (
+        "after a crash"
+    )
 
 
-def test_a_room_is_for_its_nodes_and_its_accounts_and_ends(tmp_path: Path) -> None:
-    rooms = Rooms(tmp_path / "none")
-    room = VolumeRoom(size_bytes_max=100 << 20, constraints=(Constraint("ssd"),), accounts=("physics",))
-    rooms.merge([RoomEntry("fast", room, 1)])
-    assert (rooms.on({"ssd": ""}), rooms.on({"node": "n2"})) == ([room], [])
+def test_volume_quota_applies_to_its_nodes_and_accounts_and_is_enforced(tmp_path: Path) -> None:
+    quotas = VolumeQuotas(tmp_path / "none")
+    quota = VolumeQuota(size_bytes_max=100 << 20, constraints=(Constraint("ssd"),), accounts=("physics",))
+    quotas.merge([QuotaEntry("fast", quota, 1)])
+    assert (quotas.for_node({"ssd": ""}), quotas.for_node({"node": "n2"})) == ([quota], [])
     settings = {"account/physics": Account(users=("ana", "bo")), "user/cleo": User(account="physics")}
 
-    def why(owner: str, **taken_mib: int) -> str:
-        return why_full([room], owner, {user: size << 20 for user, size in taken_mib.items()}, settings)
+    def quota_error(owner: str, **taken_mib: int) -> str:
+        return quota_refusal([quota], owner, {user: size << 20 for user, size in taken_mib.items()}, settings)
 
-    assert why("ana", ana=49, eve=500) == why("cleo") == ""
-    assert "allow eve no volumes" in why("eve")
-    assert why("ana", ana=50) == "the volumes of ana there take 50 MiB of 50"
-    assert why("ana", bo=50, cleo=50) == "the volumes of all users there take 100 MiB of 100"
+    assert quota_error("ana", ana=49, eve=500) == quota_error("cleo") == ""
+    assert "allow eve no volumes" in quota_error("eve")
+    assert quota_error("ana", ana=50) == "the volumes of ana there take 50 MiB of 50"
+    assert quota_error("ana", bo=50, cleo=50) == "the volumes of all users there take 100 MiB of 100"

@@ -8,14 +8,14 @@ import pytest
 
 from node.ledger.managed_etcd.member_planner import (
     Add,
-    Host,
-    Member,
+    CandidateHost,
+    EtcdMember,
     Promote,
     Remove,
-    choose,
+    choose_members,
+    failure_tolerance,
     next_step,
     quorum,
-    spare,
 )
 
 STEP_S = 30.0
@@ -25,28 +25,32 @@ SILENT_MAX_S = 3_600.0
 class World:
     """Hosts and an etcd that does as it is told where its quorum lives, and learns within two steps."""
 
-    def __init__(self, hosts: list[Host]) -> None:
+    def __init__(self, hosts: list[CandidateHost]) -> None:
         self.hosts = {host.name: host for host in hosts}
-        self.members = {name: Member(name, name) for name in choose(hosts)}
+        self.members = {name: EtcdMember(name, name) for name in choose_members(hosts)}
         self.off: set[str] = set()
         self.blank: set[str] = set()
         """Hosts that are there, and know nothing of their member."""
         self.steps = 0
 
-    def voters(self) -> list[Member]:
-        return [member for member in self.members.values() if not member.learns]
+    def voters(self) -> list[EtcdMember]:
+        return [member for member in self.members.values() if not member.is_learner]
 
     def spare(self) -> int:
-        return spare(len(self.voters()), sum(member.host not in self.off | self.blank for member in self.voters()))
+        return failure_tolerance(
+            len(self.voters()), sum(member.host not in self.off | self.blank for member in self.voters())
+        )
 
-    def seen(self) -> list[Host]:
-        return [Host(host.name, host.rack, host.name not in self.off, host.leaving) for host in self.hosts.values()]
+    def seen(self) -> list[CandidateHost]:
+        return [
+            CandidateHost(host.name, host.rack, host.name not in self.off, host.leaving) for host in self.hosts.values()
+        ]
 
     def tick(self) -> None:
         for name, member in self.members.items():
             silent_s = member.silent_s + STEP_S if name in self.off | self.blank else 0.0
-            learned, lost = member.learns and not silent_s, name in self.blank
-            self.members[name] = Member(name, name, member.learns, learned, silent_s, lost)
+            learned, lost = member.is_learner and not silent_s, name in self.blank
+            self.members[name] = EtcdMember(name, name, member.is_learner, learned, silent_s, lost)
         if self.spare() < 0:
             return
         before = self.spare()
@@ -56,10 +60,10 @@ class World:
             case Add(host):
                 assert host not in self.members
                 assert host not in self.off
-                self.members[host] = Member(host, host, learns=True)
+                self.members[host] = EtcdMember(host, host, is_learner=True)
             case Promote(member):
-                assert self.members[member.id].learned
-                self.members[member.id] = Member(member.id, member.host)
+                assert self.members[member.id].caught_up
+                self.members[member.id] = EtcdMember(member.id, member.host)
             case Remove(member):
                 del self.members[member.id]
                 self.blank.discard(member.host)
@@ -74,12 +78,12 @@ class World:
         return {member.host for member in self.voters()}
 
 
-def hosts(count: int, racks: int = 1) -> list[Host]:
-    return [Host(f"n{number:02}", f"r{number % racks}") for number in range(count)]
+def hosts(count: int, racks: int = 1) -> list[CandidateHost]:
+    return [CandidateHost(f"n{number:02}", f"r{number % racks}") for number in range(count)]
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_hosts_are_lost_for_good_one_after_the_other(seed: int) -> None:
+def test_members_are_replaced_as_hosts_fail_permanently_one_by_one(seed: int) -> None:
     """Each time etcd has found new members before the next one goes, until three hosts are left."""
     rng = random.Random(seed)
     world = World(hosts(rng.randint(4, 14), rng.randint(1, 4)))
@@ -99,7 +103,7 @@ def test_hosts_are_lost_for_good_one_after_the_other(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_hosts_that_come_and_go_never_cost_the_quorum(seed: int) -> None:
+def test_flapping_hosts_never_cause_quorum_loss(seed: int) -> None:
     rng = random.Random(seed)
     world = World(hosts(rng.randint(3, 12), 3))
     for _ in range(400):
@@ -115,7 +119,7 @@ def test_hosts_that_come_and_go_never_cost_the_quorum(seed: int) -> None:
     assert world.spare() >= 1
 
 
-def test_a_silent_host_keeps_its_place_for_an_hour() -> None:
+def test_unreachable_host_remains_member_for_an_hour() -> None:
     world = World(hosts(4))
     world.off.add(lost := min(world.names))
     world.settle(int(SILENT_MAX_S / STEP_S) - 1)
@@ -125,24 +129,24 @@ def test_a_silent_host_keeps_its_place_for_an_hour() -> None:
     assert len(world.names) == 3
 
 
-def test_a_drained_host_goes_after_its_successor_has_a_vote() -> None:
+def test_drained_host_is_removed_after_its_successor_is_promoted() -> None:
     world = World(hosts(4))
     leaving = min(world.names)
-    world.hosts[leaving] = Host(leaving, "r0", leaving=True)
+    world.hosts[leaving] = CandidateHost(leaving, "r0", leaving=True)
     for _ in range(10):
         world.tick()
         assert world.spare() >= 1
     assert leaving not in world.names
 
 
-def test_three_of_three_hosts_stay_whatever_happens() -> None:
+def test_membership_never_changes_with_only_three_hosts() -> None:
     world = World(hosts(3))
     world.off.add("n01")
     world.settle(1_000)
     assert (world.names, world.steps) == ({"n00", "n01", "n02"}, 0)
 
 
-def test_a_host_that_lost_its_disk_begins_anew_where_no_other_is_free() -> None:
+def test_host_that_lost_its_disk_rejoins_if_no_other_host_is_available() -> None:
     world = World(hosts(3))
     world.blank.add("n01")
     world.settle(10)
@@ -150,18 +154,24 @@ def test_a_host_that_lost_its_disk_begins_anew_where_no_other_is_free() -> None:
     assert (world.spare(), world.steps) == (1, 3)
 
 
-def test_members_are_spread_over_racks_and_as_operators_ask() -> None:
-    some = [Host("a1", "a"), Host("a2", "a"), Host("a3", "a"), Host("b1", "b"), Host("c1", "c")]
-    assert {name[0] for name in choose(some)} == {"a", "b", "c"}
-    assert set(choose(some, asked=("a1", "a2", "a3"))) == {"a1", "a2", "a3"}
-    assert len(choose(hosts(9))) == 3
-    assert len(choose(hosts(10))) == 5
+def test_members_are_spread_across_racks_or_chosen_by_operator() -> None:
+    some = [
+        CandidateHost("a1", "a"),
+        CandidateHost("a2", "a"),
+        CandidateHost("a3", "a"),
+        CandidateHost("b1", "b"),
+        CandidateHost("c1", "c"),
+    ]
+    assert {name[0] for name in choose_members(some)} == {"a", "b", "c"}
+    assert set(choose_members(some, requested=("a1", "a2", "a3"))) == {"a1", "a2", "a3"}
+    assert len(choose_members(hosts(9))) == 3
+    assert len(choose_members(hosts(10))) == 5
     assert (quorum(3), quorum(5)) == (2, 3)
 
 
-def test_members_move_to_other_racks_once_there_are_some() -> None:
+def test_members_move_to_new_racks_when_available() -> None:
     world = World(hosts(3))
-    world.hosts["z1"] = Host("z1", "other")
+    world.hosts["z1"] = CandidateHost("z1", "other")
     world.settle(10)
     assert "z1" in world.names
     assert len(world.names) == 3

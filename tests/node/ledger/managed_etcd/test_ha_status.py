@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cluster import Member, Status
-from node.ledger.managed_etcd.ha_status import KEY, Card, Cards, card_of_lost_home
-from node.ledger.managed_etcd.ledger_location import Place
+from node.ledger.managed_etcd.ha_status import KEY, HaNodeStatus, HaStatusTable, failover_status
+from node.ledger.managed_etcd.ledger_location import LedgerLocation
 
-PLACE = Place().after("e1", {"n1": "https://n1"})
+LOCATION = LedgerLocation().successor("e1", {"n1": "https://n1"})
 
 
 class Gossip:
-    def __init__(self, **nodes: tuple[Status, Card]) -> None:
+    def __init__(self, **nodes: tuple[Status, HaNodeStatus]) -> None:
         self._nodes = nodes
 
     def members(self) -> Sequence[Member]:
@@ -30,15 +30,15 @@ class Gossip:
         raise AssertionError("nothing is heard here")
 
 
-def test_hosts_are_away_that_are_lost_or_stood_in_for_and_not_those_that_said_goodbye() -> None:
-    own = Card(PLACE, record="e1", member_of="e1", serves=True, port=7947)
-    cards = Cards(
+def test_failed_and_taken_over_hosts_are_unreachable_but_departed_hosts_are_not() -> None:
+    member_status = HaNodeStatus(LOCATION, record="e1", member_of="e1", serves=True, port=7947)
+    statuses = HaStatusTable(
         Gossip(
-            n1=(Status.ALIVE, own),
-            n2=(Status.FAILED, own),
-            n3=(Status.ALIVE, card_of_lost_home(PLACE, "n1")),
-            n4=(Status.DOWN, own),
-            n5=(Status.LEFT, own),
+            n1=(Status.ALIVE, member_status),
+            n2=(Status.FAILED, member_status),
+            n3=(Status.ALIVE, failover_status(LOCATION, "n1")),
+            n4=(Status.DOWN, member_status),
+            n5=(Status.LEFT, member_status),
         )
     )
-    assert cards.status(PLACE).away == ("n2", "n3", "n4")
+    assert statuses.status(LOCATION).away == ("n2", "n3", "n4")

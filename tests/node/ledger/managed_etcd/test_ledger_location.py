@@ -10,52 +10,52 @@ import pytest
 import trio
 import trio.testing
 
-from node.base.http.trust import trusting
+from node.base.http.trust import client_tls_context
 from node.ledger.managed_etcd.certificates import write_certificates
 from node.ledger.managed_etcd.high_availability import start_failure
-from node.ledger.managed_etcd.ledger_location import AUTHORITIES, OWN, Place, RecordPlace
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, LedgerLocation, ManagedLocator
 from node.ledger.protocol import LedgerError
 
 MEMBERS = {"n1": "http://127.0.0.1:1"}
 
 
-async def test_a_record_moves_when_its_etcd_is_another_one_and_not_when_members_change(tmp_path: Path) -> None:
-    place = RecordPlace(tmp_path / "etcd")
-    assert place.etcd is None
+async def test_ledger_moves_when_etcd_cluster_changes_but_not_when_members_change(tmp_path: Path) -> None:
+    location = ManagedLocator(tmp_path / "etcd")
+    assert location.etcd is None
     moves = []
 
     async def move() -> None:
         etcd = None
         for _ in range(2):
-            etcd = await place.elsewhere(etcd)
+            etcd = await location.wait_for_move(etcd)
             moves.append(etcd.cluster if etcd else "")
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(move)
-        await place.learn(first := Place().after("e1", MEMBERS))
+        await location.adopt(first := LedgerLocation().successor("e1", MEMBERS))
         await trio.testing.wait_all_tasks_blocked()
-        gateway = place.gateway()
-        await place.learn(more := first.after("e1", {**MEMBERS, "n2": "http://127.0.0.1:2"}))
+        gateway = location.client()
+        await location.adopt(more := first.successor("e1", {**MEMBERS, "n2": "http://127.0.0.1:2"}))
         await trio.testing.wait_all_tasks_blocked()
         assert moves == ["e1"]
         assert gateway._urls == ["http://127.0.0.1:1", "http://127.0.0.1:2"]
-        assert not await place.learn(first), "an older place"
-        await place.learn(more.after())
+        assert not await location.adopt(first), "an older place"
+        await location.adopt(more.successor())
     assert moves == ["e1", ""]
     await gateway.close()
 
 
-async def test_a_restarted_node_remembers_the_place(tmp_path: Path) -> None:
-    await RecordPlace(tmp_path).learn(Place().after("e1", MEMBERS))
-    etcd = RecordPlace(tmp_path).etcd
+async def test_location_survives_restart(tmp_path: Path) -> None:
+    await ManagedLocator(tmp_path).adopt(LedgerLocation().successor("e1", MEMBERS))
+    etcd = ManagedLocator(tmp_path).etcd
     assert etcd is not None
     assert (etcd.cluster, etcd.urls) == ("e1", ("http://127.0.0.1:1",))
     (tmp_path / "place").write_text("{")
     with pytest.raises(LedgerError, match="place: can't be read"):
-        RecordPlace(tmp_path)
+        ManagedLocator(tmp_path)
 
 
-def test_certificates_follow_from_the_clusters_keys_and_outlast_the_first_steps_of_a_rotation(tmp_path: Path) -> None:
+def test_certificates_derive_from_cluster_keys_and_survive_early_rotation_steps(tmp_path: Path) -> None:
     """Others may not trust the new key's authority yet when it begins to seal."""
     first, second = b"1" * 32, b"2" * 32
     assert write_certificates(tmp_path / "a", [first], "10.0.0.1")
@@ -69,13 +69,13 @@ def test_certificates_follow_from_the_clusters_keys_and_outlast_the_first_steps_
     assert not verifies(tmp_path / "a", tmp_path / "b")
 
 
-def verifies(shown: Path, trusted: Path) -> bool:
+def verifies(presented: Path, trusted: Path) -> bool:
     """Whether a client with the one node's authorities goes on speaking to the other node's server."""
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serving.load_cert_chain(shown / OWN)
+    serving.load_cert_chain(presented / NODE_CERTIFICATE)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = serving.wrap_bio(to_server, to_client, server_side=True)
-    client = trusting(str(trusted / AUTHORITIES)).wrap_bio(to_client, to_server, server_hostname="127.0.0.1")
+    client = client_tls_context(str(trusted / AUTHORITIES)).wrap_bio(to_client, to_server, server_hostname="127.0.0.1")
     for side in (client, server, client):
         try:
             side.do_handshake()
@@ -88,14 +88,16 @@ def verifies(shown: Path, trusted: Path) -> bool:
 
 async def test_concurrent_updates_leave_the_newest_location_on_disk(tmp_path: Path) -> None:
     first_may_finish = threading.Event()
-    place = RecordPlace(tmp_path, certify=first_may_finish.wait)  # only a location with an etcd needs certificates
+    location = ManagedLocator(
+        tmp_path, update_certificates=first_may_finish.wait
+    )  # only a location with an etcd needs certificates
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(place.learn, Place(1, "e1"))
+        nursery.start_soon(location.adopt, LedgerLocation(1, "e1"))
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(place.learn, Place(2))
+        nursery.start_soon(location.adopt, LedgerLocation(2))
         await trio.testing.wait_all_tasks_blocked(0.1)
         first_may_finish.set()
-    assert place.now == RecordPlace(tmp_path).now == Place(2)
+    assert location.now == ManagedLocator(tmp_path).now == LedgerLocation(2)
 
 
 def test_etcd_start_timeout_has_a_reason() -> None:
